@@ -52,6 +52,7 @@ def parser():
     add("--heads", type=at_least(1), default=4, help="attention heads (%(default)s)")
     add("--lr", type=positive, default=0.01, help="peak learning rate of a new run (%(default)s); "
         "lower it for wider models, and if the loss diverges")
+    add("--beta1", type=fraction, default=0.9, help="AdamW's momentum in a new run (%(default)s)")
     add("--seed", type=at_least(0), default=1, help="seed of weights and data order (%(default)s)")
     add("--save-every", type=at_least(1), metavar="STEPS", help="steps per checkpoint; default: an "
         "interval computed from the time a save takes")
@@ -153,6 +154,13 @@ def positive(text):
     if not 0 < number < float("inf"):
         raise argparse.ArgumentTypeError(f"{text!r}: give a number above 0")
     return number
+
+
+def fraction(text):
+    """Convert to a number from 0 to below 1."""
+    if not 0 <= float(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r}: give a number from 0 to below 1")
+    return float(text)
 
 
 def bytes_or_auto(text):

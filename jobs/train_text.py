@@ -19,8 +19,7 @@ import os
 import random
 import sys
 import time
-from contextlib import closing
-from itertools import chain, islice
+from contextlib import ExitStack
 
 import numpy as np
 import torch
@@ -104,15 +103,15 @@ def join_shared_run(args, comm):
     loader = DataLoader(train, batch_sampler=sampler, num_workers=args.workers)
     ending = mt.Ending(comm, None, args.time_limit)
 
-    batches = run.batches(sampler, loader)
-    first = list(islice(batches, 1))  # joining gives the job its name and the run's progress
-    scheduler = LambdaLR(opt, lambda _: warm_up_and_cosine(int(1000 * run.progress), 1000))
-    out = os.path.join(args.shared_run, "jobs", run.job)
-    step, losses, logged = 0, [], run.round
-    with closing(batches), mt.Progress(0, os.path.join(out, "metrics.jsonl"),
-                                       rank=comm.rank) as progress:
+    with ExitStack() as stack:
+        stack.enter_context(run.join(sampler))  # gives the job its name and the run's progress
+        scheduler = LambdaLR(opt, lambda _: warm_up_and_cosine(int(1000 * run.progress), 1000))
+        out = os.path.join(args.shared_run, "jobs", run.job)
+        progress = stack.enter_context(mt.Progress(0, os.path.join(out, "metrics.jsonl"),
+                                                   rank=comm.rank))
         introduce(progress, args, comm, model, text, about, out, 0)
-        for step, (read, told) in enumerate(chain(first, batches), 1):
+        step, losses, logged = 0, [], run.round
+        for step, (read, told) in enumerate(run.batches(sampler, loader), 1):
             losses.append(train_step(step, model, opt, scheduler, read, told))
             if run.round != logged:
                 loss = comm.all_reduce(torch.stack(losses), "mean").mean().item()
@@ -147,7 +146,8 @@ def model_and_optimizer(args, device, run=None):
     np.random.seed(args.seed)
     torch.manual_seed(args.seed)
     model = GPT(args.layers, args.width, args.heads, args.context).to(device)
-    adamw = torch.optim.AdamW(model.parameters(), lr=args.lr, betas=(0.9, 0.95), weight_decay=0.1)
+    adamw = torch.optim.AdamW(model.parameters(), lr=args.lr, betas=(args.beta1, 0.95),
+                              weight_decay=0.1)
     opt = mt.DistributedOptimizer(adamw, model, schedule=args.schedule,
                                   bucket_bytes=args.bucket_bytes,
                                   **method_options(args.method, run))

@@ -8,6 +8,7 @@ block read once, into its parameter, a damaged file would leave a mixture in the
 
 import contextlib
 from functools import cache
+from weakref import WeakKeyDictionary
 
 from torch.nn import Module
 from torch.optim import Optimizer
@@ -26,6 +27,7 @@ from mpitrain.checkpoint.contents.callables import with_callables
 from mpitrain.checkpoint.contents.modules import check_model
 from mpitrain.checkpoint.contents.state import STATEFUL
 from mpitrain.checkpoint.format import classes
+from mpitrain.checkpoint.format.layout import RUN_RECORD
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.reading.crew import spare
 from mpitrain.checkpoint.reading.opening import open_index
@@ -36,6 +38,8 @@ from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Damaged, Error, Mismatch, Unreadable, UsageError
 from mpitrain.utils import torch_compat
 from mpitrain.utils.filesystem import LookupCache
+
+from_shared_run = WeakKeyDictionary()  # model -> the path of the checkpoint that it has loaded
 
 
 def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambda step: None):
@@ -68,6 +72,8 @@ def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambd
         if comm.rank == 0 and (highest := max(candidates))[1] in abandoned:
             LOG.warning("loading step %d; the run was set back after it had saved step %d", step,
                         highest[0])
+        if comm.rank == 0:
+            directory.warn_if_behind(step)
         return index
     if index := newer(-1):
         return index
@@ -91,6 +97,9 @@ def load_parts(comm, index, parts, own=()):
     with Reader(index) as reader:
         on_all(comm, classified(lambda: check(reader, parts, own, comm)), Mismatch)
         on_all(comm, classified(lambda: _apply(comm, reader, parts, own)), Damaged)
+        extra = index.world_size == 1 and reader.document("extra")
+        if parts["model"] is not None and isinstance(extra, dict) and RUN_RECORD in extra:
+            from_shared_run[names.unwrapped(parts["model"])] = index.path
         return reader.tree("settings") or {}
 
 

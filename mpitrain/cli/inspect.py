@@ -242,6 +242,7 @@ def verified(path):
     """Return the Index of a CHECKPOINT whose every byte agrees."""
     index = opened(path)
     verify_blocks(index, threads=spare(1))
+    Directory(os.path.dirname(index.path)).warn_if_behind(index.step)
     return index
 
 

@@ -26,6 +26,11 @@ class RoundResult(NamedTuple):
     counted: dict[str, Any]  # by job: its "samples", "steps", "ranks" and "ranges"
     left_out: dict[str, str]  # by job: why its delta does not count
     seconds: float = 0.0  # that the merge took
+    final: bool = False  # a job has asked to finish the run, and this is its last round
+
+    @property
+    def ranges(self) -> list[Range]:
+        return [(start, end) for work in self.counted.values() for start, end in work["ranges"]]
 
 
 class WorkFile(NamedTuple):
@@ -46,7 +51,9 @@ class Listing(NamedTuple):
     states: Sequence[int]  # ascending
     pinned: frozenset[int]
     stopped: bool
+    finishing: bool
     finished: bool
+    partial_states: Mapping[str, int]  # their rounds, by name
 
     def deltas(self, number: int) -> set[str]:
         return {file.owner for file in self.files if file[:2] == (number, "delta")}
@@ -55,12 +62,12 @@ class Listing(NamedTuple):
 def is_round_due(listing: Listing, number: int) -> bool:
     """Return whether a job that trains in round `number` should hand in its delta."""
     ended = any(file.round >= number and file.kind in ("due", "mean") for file in listing.files)
-    return ended or listing.stopped or is_state_wanted(listing)
+    return ended or listing.stopped or listing.finishing or is_state_wanted(listing)
 
 
 def is_state_wanted(listing: Listing) -> bool:
-    newest = max(listing.states, default=0)
-    return any(file.kind == "wanted" and file.round >= newest for file in listing.files)
+    wanted = (file.round for file in listing.files if file.kind == "wanted")
+    return max(wanted, default=-1) >= max(listing.states, default=-1)  # or all were purged
 
 
 def is_state_due(listing: Listing, rounds: int, save_every: int) -> bool:

@@ -20,10 +20,10 @@ _END = object()
 class Feed:
     """An iterator over `loader`, which restarts it only if it has read all that was claimed."""
 
-    def __init__(self, sampler: Sampler, loader: Any) -> None:
+    def __init__(self, sampler: Sampler, loader: Any, claimed: deque[Range]) -> None:
         self._sampler, self._loader = sampler, loader
-        self.claimed: deque[Range] = deque()  # not yet returned; equal on all ranks
-        self._unread: deque[Range] = deque()  # those that the loader has not asked for
+        self.claimed = claimed  # not yet returned; equal on all ranks
+        self._unread = claimed.copy()  # those that the loader has not asked for
         self._items: Iterator[Any] = iter(())
         prefetch = getattr(loader, "prefetch_factor", None) or 0
         self.read_ahead = 2 + prefetch * getattr(loader, "num_workers", 0)

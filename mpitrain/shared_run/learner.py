@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -9,22 +10,26 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from mpitrain import compressors
-from mpitrain.checkpoint.contents import names, rng
+from mpitrain.checkpoint.contents import names, per_rank, rng
+from mpitrain.checkpoint.contents.callables import with_callables
 from mpitrain.checkpoint.contents.state import STATEFUL
-from mpitrain.checkpoint.load import load_parts
+from mpitrain.checkpoint.format.layout import RUN_RECORD
+from mpitrain.checkpoint.format.tree import Tensors, decode, encode
+from mpitrain.checkpoint.load import from_shared_run, load_parts
 from mpitrain.checkpoint.reading.opening import open_index
+from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.reading.verify import verify_blocks
 from mpitrain.checkpoint.save import save
-from mpitrain.checkpoint.storage.directory import Directory
+from mpitrain.checkpoint.storage.directory import LOG, Directory
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.replicas import broadcast_named, broadcast_tree, keeping_param_groups
-from mpitrain.errors import UsageError
+from mpitrain.errors import Mismatch, UsageError
 from mpitrain.synchronizers.master_weights import find_copies
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.utils.digests import has_mean
+from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.flatten import memory_of
+from mpitrain.utils.optimizer_list import is_zero
 
-KEY = "shared_run"  # in a checkpoint's `extra`
 RATES = "lr", "initial_lr"  # options that each job sets itself
 
 
@@ -43,7 +48,8 @@ class Learner:
     def __init__(self, tools: Tools, model: torch.nn.Module, compressor: Any) -> None:
         self._tools, self._model = tools, model
         self._optimizer = names.as_one_optimizer(tools.optimizer)
-        self.loaded = False  # on rank 0, since the last `broadcast_optimizer`
+        self.loaded = False  # on rank 0, since the last `broadcast_state`
+        self.objects: dict[str, Any] = {}  # the program's `state`
         for name, tensor in (named := self._named()).items():
             if is_lazy(tensor) or tensor.layout is not torch.strided:
                 raise UsageError(
@@ -79,6 +85,30 @@ class Learner:
             )
         return named
 
+    def set_objects(self, objects: Mapping[str, Any] | None) -> bool:
+        """Return whether these are other objects than before."""
+        per_rank.check_objects(objects)
+        old, new = self.objects, dict(objects or {})
+        for name, item in new.items():
+            if hasattr(item, "full_state_dict") or is_zero(item):
+                raise UsageError(
+                    f"state[{name!r}] needs all ranks for a save, but in a SharedRun rank 0 saves "
+                    "alone: leave it out. The run's optimizer is saved anyway"
+                )
+        self.objects = new
+        return old.keys() != new.keys() or any(old[name] is not new[name] for name in new)
+
+    def is_finite(self) -> bool:
+        return all(x.isfinite().all() for x in self.trained.values())
+
+    def digests(self) -> list[int]:
+        return [digest(flat_on_host(x)) for x in self.trained.values()]
+
+    def take_loaded_path(self) -> str | None:
+        """Return the run's checkpoint that the model has loaded since the last call, if any."""
+        path: str | None = from_shared_run.pop(names.unwrapped(self._model), None)
+        return path
+
     def write(self, flats: Mapping[str, Tensor]) -> None:
         for name, tensor in self.tensors().items():
             target = _real(tensor)
@@ -88,13 +118,24 @@ class Learner:
         named = [(name, tensor.data) for name, tensor in self.tensors().items()]
         broadcast_named(named, self._tools.comm, 0)
 
-    def broadcast_optimizer(self) -> None:
+    def broadcast_state(self) -> None:
         comm, self.loaded = self._tools.comm, False
         if comm.size > 1:
             state = None if comm.rank else names.optimizer_state(self._optimizer, self._model)
             state = broadcast_tree(state, comm)
             with self._keeping_rates():
                 names.load_optimizer(state, self._optimizer, self._model)
+            for name in comm.broadcast_object(list(self.objects)):
+                self._broadcast_object(self.objects.get(name))
+
+    def _broadcast_object(self, item: Any) -> None:
+        """Send it encoded as in a checkpoint, which keeps its types. Other ranks may lack it."""
+        comm, tensors = self._tools.comm, Tensors()
+        document = None if comm.rank else encode(per_rank.get_state(item), "/state", tensors)
+        document, values = broadcast_tree((document, tensors), comm)
+        if comm.rank and item is not None:
+            state = decode(document, lambda path: torch.asarray(values[path], copy=True))
+            per_rank.set_state(item, with_callables(state, lambda: per_rank.get_state(item), False))
 
     @contextmanager
     def with_master_weights(self) -> Iterator[None]:
@@ -110,20 +151,34 @@ class Learner:
             if any(torch.is_tensor(x) and x.isnan().any() for x in slots.values()):
                 slots.clear()  # this job has diverged, and every newcomer would
                 self.loaded = True
-        save(Alone(), Directory(directory), "shared", step, self._parts({KEY: state}))
+        parts = self._parts({RUN_RECORD: state}, self.objects)
+        save(Alone(), Directory(directory), "shared", step, parts)
 
-    def load(self, path: str) -> dict[str, Any]:
+    def load(self, path: str, of_other_run: bool) -> dict[str, Any]:
         """Load a checkpoint on this rank, without its random state; return `save`'s `state`."""
         index = open_index(path)
         extra = dict[str, Any]()
         verify_blocks(index)
+        with Reader(index) as reader:
+            saved = (reader.document("state") or {}).keys()
+            if RUN_RECORD not in (reader.document("extra") or {}):
+                raise Mismatch(f"{path} is not of a SharedRun: load it with mt.Checkpoints")
+        if (dropped := sorted(saved - self.objects.keys())) and not of_other_run:
+            raise Mismatch(
+                f"{path} has the state {dropped}, which this job's checkpoints would lose: pass "
+                "it in `with run.join(sampler, state=...):`"
+            )
+        for name in sorted(saved ^ self.objects.keys()):
+            LOG.warning("state[%r] is not loaded: only one of this job and %s has it", name, path)
+        objects = {name: item for name, item in self.objects.items() if name in saved}
         self.loaded = True
         with rng.preserved(), self._keeping_rates():
-            load_parts(Alone(), index, self._parts(extra))
-        return dict(extra[KEY])
+            load_parts(Alone(), index, self._parts(extra, objects))
+        self.take_loaded_path()
+        return dict(extra[RUN_RECORD], round=index.step)
 
-    def _parts(self, extra: dict[str, Any]) -> dict[str, Any]:
-        parts = {"model": self._model, "optimizer": self._optimizer, "extra": extra}
+    def _parts(self, extra: dict[str, Any], state: dict[str, Any]) -> dict[str, Any]:
+        parts = {"model": self._model, "optimizer": self._optimizer, "extra": extra, "state": state}
         return dict.fromkeys(STATEFUL) | parts
 
     def _named(self) -> dict[str, Tensor]:
@@ -140,6 +195,8 @@ class Learner:
         with keeping_param_groups(self._optimizer):
             yield
         for group, own in zip(self._optimizer.param_groups, rates, strict=True):
+            if "initial_lr" in group:  # a scheduler that is created later starts from it
+                own.setdefault("initial_lr", deepcopy(own["lr"]))
             group.update(own)
 
 

@@ -12,7 +12,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from itertools import chain, count
 from typing import Any, BinaryIO, NamedTuple, Protocol, TypeVar
 
@@ -47,8 +47,8 @@ class Model(Protocol):
     def write_delta(self, file: BinaryIO, last: bool) -> None: ...
     def merge(self, deltas: Mapping[str, Delta], file: BinaryIO) -> None: ...
     def apply(self, mean: BinaryIO) -> None: ...
-    def save(self, directory: str, rounds: int, samples: int) -> None: ...
-    def load(self, path: str) -> int: ...  # returns the samples
+    def save(self, directory: str, rounds: int, record: dict[str, Any]) -> None: ...
+    def load(self, path: str) -> dict[str, Any]: ...  # returns the record
 
 
 class Member:
@@ -58,15 +58,20 @@ class Member:
         self, store: Store, model: Model, job: str, total: int, save_every: int, clock: Any = time
     ) -> None:
         self.job, self.round, self.samples, self.stopped = job, 0, 0, False
+        self.trained: list[Range] = []  # the positions of these samples
+        self.keep_every: int | None = None
+        self.defers_saves = False  # `end_round` leaves them to `save` and `close`
+        self.is_save_due = False
         self.others = 0  # the samples of the other members in the last round
         self.seconds = dict.fromkeys(("delta", "merge", "state"), 0.0)  # the last of each
         self._store, self._model, self._clock = store, model, clock
-        self._total = total
+        self._total, self._is_final = total, False
         self._save_every = save_every
         self._since = clock.time()
         self._is_member = False
         self._is_current = False  # the model has the weights after `self.round` rounds
         self._damaged: set[int] = set()  # states
+        self._last_claim: list[Range] = []
         self._misses = 0
         self._longest_steps = deque[list[float]]([[]], RECENT_ROUNDS)  # two of each round
         self._written: dict[str, bytes] = {}  # in this round; NFS would fetch them again
@@ -74,17 +79,23 @@ class Member:
 
     @property
     def finished(self) -> bool:
-        return self.samples >= self._total
+        return self.samples >= self._total or self._is_final
+
+    def is_same_run(self) -> bool:
+        return bool(self._store.read(SETTINGS) == self._settings)
+
+    def discard(self) -> None:
+        """Load a state again before the next round or save."""
+        self._is_current = False
 
     def agree_on(self, settings: dict[str, Any]) -> dict[str, Any]:
         """Return the settings of the run, which are these if it is new."""
         store = self._store
-        if store.look().states and not self._wait(lambda: store.read(SETTINGS), patience(0)):
+        if store.states() and not self._wait(lambda: store.read(SETTINGS), patience(0)):
             raise Mismatch(f"{store.path} has checkpoints of another run: give a new directory")
+        store.make_directory("work")  # a purge may remove empty ones
+        store.make_directory("verdicts")
         if store.read(SETTINGS) is None:
-            store.make_directory("work")
-            store.make_directory("verdicts")
-            blocks.create(store, self.job)
             with self._unless(lambda: store.read(SETTINGS)):
                 store.propose(SETTINGS, {**settings, "first job": self.job}, 0)
         self._settings: dict[str, Any] = self._expect(lambda: store.read(SETTINGS), SETTINGS)
@@ -95,12 +106,14 @@ class Member:
         listing = self._store.look()
         self.stopped = listing.stopped
         self._is_member = not (listing.stopped or listing.finished)
-        self._save_if_missing()
+        if not self._store.names("verdicts"):  # a purge may have taken the first, and all states
+            self._save_if_missing()
         self._catch_up()
         listing = self._store.look()
         deltas, others = listing.deltas(self.round), listing.members - {self.job}
         is_full = len(deltas | others) >= MAX_JOBS
-        if self._is_member and not self.finished and (is_full or deltas and not others):
+        is_due = is_full or listing.finishing or self.job in deltas or deltas and not others
+        if self._is_member and not self.finished and is_due:
             self.end_round({"samples": 0})  # drops dead members, and counts those that have left
             younger = sum(each["since"] > self._since for each in self._members())
             if len(self._store.look().members) - younger > MAX_JOBS:
@@ -110,8 +123,15 @@ class Member:
                 )
 
     def claim(self, length: int, size: int, batches: int) -> list[Range]:
-        arguments = self._store, self.job, length, size, batches
-        return self._expect(lambda: blocks.claim(*arguments), "blocks")
+        def attempt() -> list[Range]:
+            start = max((end for _, end in self.trained + self._last_claim), default=0)
+            if blocks.create(self._store, self.job, start, self.round) and self.round:
+                LOG.warning("%s/blocks was lost: this round's samples may repeat", self._store.path)
+            return blocks.claim(self._store, self.job, length, size, batches, self.trained)
+
+        self._store.refresh(SETTINGS)
+        self._last_claim = self._expect(attempt, "blocks")
+        return self._last_claim[:]
 
     def step(self) -> bool:
         """Note a training step, and return whether another job ends the round."""
@@ -128,6 +148,8 @@ class Member:
     def end_round(self, work: dict[str, Any]) -> None:
         """Hand in the delta, and enter the next round. For `work`, see `RoundResult.counted`."""
         self._hand_in(work)
+        if self._is_overtaken():
+            return self._catch_up()
         verdict = self._decide()
         self._note_misses(verdict, work)
         self._catch_up()
@@ -136,14 +158,21 @@ class Member:
         others = verdict.counted.keys() & listing.members - {self.job}
         self.others = sum(verdict.counted[job]["samples"] for job in others)
         self._longest_steps.append([])
-        if self.finished:
+        can_defer = self.defers_saves and not self.is_save_due
+        if self.finished and not can_defer:
             self.close()
         elif verdict.merger == self.job:
             self._prune(listing)
-            if decisions.is_state_due(listing, verdict.round + 1, self._save_every):
-                self._register(self.seconds["state"])
-                self._save()
-                self._catch_up()
+            is_due = decisions.is_state_due(listing, verdict.round + 1, self._save_every)
+            self.is_save_due |= is_due or self._is_kept()
+        if self.is_save_due and not can_defer:
+            self.save()
+
+    def save(self) -> None:
+        self.is_save_due = False
+        self._register(self.seconds["state"])
+        self._save()
+        self._catch_up()
 
     def leave(self, work: dict[str, Any], unused: Sequence[Range]) -> None:
         """Hand in the delta without ending the round. Any job merges it, even a much later one."""
@@ -156,13 +185,16 @@ class Member:
 
     def close(self) -> None:
         """Save a state, because the other members may be dead. The last job first merges."""
-        if self._verdict() and self._store.look().members:  # they are alive, and ahead
-            return
+        self.is_save_due = False
+        if self._verdict() and (listing := self._store.look()).members and not listing.finishing:
+            return  # they are alive, and ahead
         self._catch_up()
         listing = self._store.look()
-        if listing.deltas(self.round) and (self.stopped or not listing.members):
+        is_last = bool(listing.deltas(self.round)) and (self.stopped or not listing.members)
+        while (is_last or listing.finishing) and not self.finished:
             self._note_misses(self._decide(), {"samples": 0})
             self._catch_up()
+            is_last = False
         self._save_if_missing()
         self._prune(listing := self._store.look())
         if self.finished and not listing.finished:
@@ -173,14 +205,20 @@ class Member:
     def _verdict(self) -> RoundResult | None:
         return self._store.verdict(self.round)
 
+    def _is_overtaken(self) -> bool:
+        """Return whether this round was decided so long ago that a purge removed its verdict."""
+        return bool(self._states_from(self.round + 1)) and not self._verdict()
+
     def _hand_in(self, work: dict[str, Any]) -> None:
         store, last = self._store, self.stopped or not self._is_member
-        if store.read(SETTINGS) != self._settings:
+        if not self.is_same_run():
             raise Mismatch(f"{store.path} was removed or replaced: start this job again")
         if self._verdict() or not (self._is_member or work["samples"]):
             return
         if self._is_member:
             store.touch(WorkFile(self.round, "due", "all").name)
+        if WorkFile(self.round, "delta", self.job).name in self._written:  # it has joined again
+            return
         with self._unless(self._verdict), self._timed("delta"), self._write("delta", last) as file:
             write_record(file, {"work": work, "base": self._model.checksum, "last": last})
             if work["samples"]:
@@ -240,8 +278,12 @@ class Member:
             counted=counted,
             left_out=left_out,
             seconds=round(self.seconds["merge"], 3),
+            final=listing.finishing,
         )
-        store.propose(f"verdicts/{self.round}", verdict._asdict(), self.round)
+        record = verdict._asdict()
+        if not verdict.final:
+            del record["final"]  # jobs of an earlier release may still run
+        store.propose(f"verdicts/{self.round}", record, self.round)
 
     def _write_mean(self, jobs: Sequence[str]) -> dict[str, Any]:
         """Return the work of the jobs that count. Raises BadDelta."""
@@ -286,7 +328,10 @@ class Member:
             if not self._is_current:
                 self._load(oldest, problem)
             if (verdict := self._verdict()) is None:
-                break
+                if not self._is_overtaken():
+                    break
+                self._is_current = False
+                continue
             if self.job not in verdict.counted:  # or the others might stay ahead for ever
                 self._register(self.seconds["state"] + verdict.seconds)
             try:
@@ -315,7 +360,8 @@ class Member:
 
     def _advance(self, verdict: RoundResult) -> None:
         self.round, self.samples, self._is_current = verdict.round + 1, verdict.samples, True
-        self.seconds["merge"] = verdict.seconds
+        self.trained = decisions.join_ranges([*self.trained, *verdict.ranges])
+        self.seconds["merge"], self._is_final = verdict.seconds, verdict.final
 
     def _load(self, oldest: int, problem: str) -> None:
         while not self._is_current:
@@ -323,10 +369,12 @@ class Member:
             self._register(self.seconds["state"])
             try:
                 with self._timed("state"):
-                    self.samples = self._model.load(self._store.locate(file_name(number)))
+                    record = self._model.load(self._store.locate(file_name(number)))
+                self.samples, self._is_final = record["samples"], record.get("final", False)
+                self.trained = blocks.trained(self._store, number, record)
                 self.round, self._is_current = number, True
             except (Damaged, Unreadable) as error:
-                if number in self._store.look().states:  # else it was pruned meanwhile
+                if number in self._store.states():  # else it was pruned meanwhile
                     if isinstance(error, Unreadable):
                         raise
                     LOG.warning("skipping a damaged checkpoint: %s", error)
@@ -341,13 +389,13 @@ class Member:
             return states
         raise Damaged(
             f"{self._store.path}: {problem}, and no job has saved a newer checkpoint: start a run "
-            "in a new directory, after loading a checkpoint of this one with mt.Checkpoints"
+            "in a new directory, with a checkpoint of this one as start_from"
         )
 
     # -- states ----------------------------------------------------------------------------------
 
     def _states_from(self, oldest: int) -> list[int]:
-        return [x for x in self._store.look().states if x >= oldest and x not in self._damaged]
+        return [x for x in self._store.states() if x >= oldest and x not in self._damaged]
 
     def _save_if_missing(self) -> None:
         def is_needless() -> object:
@@ -355,23 +403,36 @@ class Member:
 
         self._once("saver", self._save, is_needless, self.seconds["state"])
 
+    def _is_kept(self) -> bool:
+        return bool(self.keep_every and self.round and self.round % self.keep_every == 0)
+
     def _save(self) -> None:
         store, name = self._store, file_name(self.round)
         partial = WorkFile(self.round, "state", self.job).name
+        beside = f"{self.round}.partial.{self.job}"
+        progress = {"samples": self.samples, "trained": self.trained, "final": self._is_final}
+        record = progress | {"settings": self._settings}
         with self._unless(lambda: self._states_from(self.round)), self._timed("state"):
             try:
                 store.make_directory(partial)
-                self._model.save(store.locate(partial), self.round, self.samples)
+                self._model.save(store.locate(partial), self.round, record)
                 while self._damaged:  # they must not count as one of the two that stay
                     store.remove(file_name(self._damaged.pop()))
-                store.link(f"{partial}/{name}", name)
+                if self._is_kept():
+                    store.touch(name.replace(".h5", ".pin"))
+                with suppress(FileNotFoundError):  # a lost reply; otherwise the link fails
+                    store.rename(f"{partial}/{name}", beside)
+                store.link(beside, name)
             finally:
+                store.remove(beside)
                 store.remove(partial)
         self._prune(store.look())
 
     def _prune(self, listing: decisions.Listing) -> None:
         states, files = decisions.obsolete(listing, self.round)
-        for name in [*map(file_name, states), *(file.name for file in files)]:
+        newest = max(listing.states, default=-1)
+        partial = [name for name, number in listing.partial_states.items() if number <= newest]
+        for name in [*map(file_name, states), *partial, *(file.name for file in files)]:
             self._store.remove(name)
 
     # -- waiting for other jobs ------------------------------------------------------------------
@@ -397,7 +458,10 @@ class Member:
     def _once(
         self, role: str, action: Callable[[], None], is_done: Callable[[], object], seconds: float
     ) -> None:
-        """Let one job run `action`, and another whenever it takes much longer than `seconds`."""
+        """Let one job run `action`, and another whenever it takes much longer than `seconds`.
+
+        No job knows how long the first save takes, so a saver shows that it is alive.
+        """
         if is_done():
             return
         with self._unless(is_done):
@@ -408,9 +472,15 @@ class Member:
                 with suppress(Damaged):  # by a crash of the file server
                     winner = self._store.read(name)
                 if winner == {"job": self.job}:
-                    return action()
-                if self._wait(is_done, attempt * patience(seconds)):
-                    return
+                    with self._store.heartbeat(name) if role == "saver" else nullcontext():
+                        return action()
+                deadline = self._clock.perf_counter() + patience(decisions.MAX_SECONDS)
+                while self._clock.perf_counter() < deadline:
+                    beat = self._store.modified(name)
+                    if self._wait(is_done, attempt * patience(seconds)):
+                        return
+                    if self._store.modified(name) == beat:
+                        break
 
     def _wait(self, probe: Callable[[], T], seconds: float) -> T:
         for interval in decisions.poll_intervals(seconds):

@@ -48,7 +48,7 @@ def compare(run: dict[str, Any], job: dict[str, Any], directory: str) -> None:
     if known:
         raise Mismatch(
             f"{directory} holds another run: {'; '.join(known[:SHOWN])}. Use its settings, or give "
-            "SharedRun a new directory"
+            "SharedRun a new directory, and this one as start_from to continue from it"
         )
     if others:
         warn(f"this job joins {directory}, although {'; '.join(others[:SHOWN])}")

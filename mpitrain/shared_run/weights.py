@@ -147,20 +147,21 @@ class Weights:
         """Put the run's weights into rank 0's model."""
         self._learner.write(self._anchors)
 
-    def save(self, directory: str, rounds: int, samples: int) -> None:
+    def save(self, directory: str, rounds: int, record: dict[str, Any]) -> None:
         with self._learner.with_master_weights():
             self.restore()
-        self._learner.save(directory, rounds, {"samples": samples, "momentum": self._momentum})
+        self._learner.save(directory, rounds, record | {"momentum": self._momentum})
 
-    def load(self, path: str) -> int:
-        state = self._learner.load(path)
+    def load(self, path: str, of_other_run: bool = False) -> dict[str, Any]:
+        state = self._learner.load(path, of_other_run)
         for name, tensor in self._learner.tensors().items():
             self._anchors[name].copy_(flat_on_host(tensor))
         for chunk in self._all_chunks():
             chunk.residual = None
-        self._momentum = {unwrapped_name(name): x for name, x in state["momentum"].items()}
+        momentum = state["momentum"] if self._outer.momentum else {}
+        self._momentum = {unwrapped_name(name): x for name, x in momentum.items()}
         self._update_checksum()
-        return int(state["samples"])
+        return state
 
     def _outer_step(self, chunk: Chunk, delta: Tensor) -> Tensor:
         """Return the step of `OuterSGD`, with the same bits on every kind of CPU."""

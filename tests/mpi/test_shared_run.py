@@ -6,7 +6,10 @@ import math
 import random
 import shutil
 import signal
+import sys
+from collections import defaultdict
 from dataclasses import replace
+from functools import partial
 from itertools import count, islice, takewhile
 from pathlib import Path
 
@@ -17,11 +20,15 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim import SGD, AdamW
+from torch.optim.lr_scheduler import LambdaLR
+from torch.optim.swa_utils import AveragedModel
 from torch.testing import assert_close
 from torch.utils.data import DataLoader
 
 import mpitrain as mt
 import mpitrain.checkpoint.checkpoints  # for the fixture `quick_listing`  # noqa: F401
+from mpitrain.cli import inspect
+from mpitrain.cli.common.shared_run import read
 from mpitrain.errors import Error, Mismatch, SaveFailed, UsageError
 from mpitrain.shared_run import decisions, weights
 from mpitrain.shared_run.store import STOPPED, Store
@@ -30,7 +37,7 @@ from mpitrain.shared_run.weights import CHUNK
 pytestmark = [pytest.mark.mpi, pytest.mark.long]
 DATA = torch.randn(101, 24, generator=torch.Generator().manual_seed(0))
 LOCAL, DILOCO = mt.LocalSGD(every=3), mt.DiLoCo(every=3)
-EXACT = {"rtol": 0, "atol": 0}
+EXACT, CLOSE = {"rtol": 0, "atol": 0}, {"rtol": 0, "atol": 1e-4}
 
 
 @pytest.fixture(autouse=True)
@@ -77,7 +84,8 @@ def step(model, optimizer, indices, factor=1):
 class Job:
     def __init__(self, comm, path, samples=60, method=LOCAL, model=None, kind=AdamW, **options):
         self.model = network() if model is None else model
-        self.run = mt.SharedRun(path, samples, experiment=options.pop("experiment", None))
+        of_run = {key: options.pop(key, None) for key in ("experiment", "keep_every", "start_from")}
+        self.run = mt.SharedRun(path, samples, **of_run)
         self.sampler = mt.Sampler(
             len(DATA), options.pop("batch", 4), options.pop("shuffle", False), comm=comm
         )
@@ -98,6 +106,9 @@ class Job:
                 meet.barrier()
             step(self.model, self.optimizer, indices, factor())
             yield indices
+
+    def join(self, **state):
+        return self.run.join(self.sampler, state=state)
 
     def train(self, *args):
         return list(self.steps(*args))
@@ -367,7 +378,7 @@ def test_a_job_of_another_run_is_refused_before_it_changes_anything(comm, shared
 
 def test_mistakes_are_named(alone, tmp_path, monkeypatch):
     monkeypatch.setattr(decisions, "POLL_SECONDS", 0.001)
-    monkeypatch.setattr("mpitrain.shared_run.run.MAX_BATCHES_PER_STEP", 10)
+    monkeypatch.setattr("mpitrain.shared_run.rounds.MAX_BATCHES_PER_STEP", 10)
     run, job = mt.SharedRun(tmp_path, 1), Job(alone, tmp_path / "run")
     for text, mistake in {
         "samples=1000.0": lambda: mt.SharedRun(tmp_path, 1e3),
@@ -419,7 +430,7 @@ def test_the_loop_of_the_manual_trains(comm, shared_path, monkeypatch):
     loader = DataLoader([(x, x) for x in DATA], batch_sampler=sampler)
     names = {"model": model, "sampler": sampler, "loader": loader, "loss_fn": loss_fn}
     monkeypatch.chdir(shared_path)
-    exec(code, {"mt": mt, "adamw": AdamW(model.parameters()), **names})
+    exec(code, {"mt": mt, "torch": torch, **names})
     assert loss_fn(model(DATA), DATA) < 0.95 * loss_fn(network()(DATA), DATA)
 
 
@@ -449,3 +460,178 @@ def test_a_job_does_not_write_into_a_new_run_at_the_same_path(alone, tmp_path):
     Job(alone, tmp_path).train()
     with pytest.raises(Mismatch, match="removed or replaced"):
         list(steps)
+
+
+def plain_training(batches, size, rate=lambda _: 0.02, decay=lambda _: 0.01):
+    """Return the weights after each step of one process."""
+    optimizer, history = AdamW((model := network()).parameters()), []
+    for number in range(batches):
+        first = number % (len(DATA) // size) * size
+        optimizer.param_groups[0].update(lr=rate(number), weight_decay=decay(number))
+        step(model, optimizer, slice(first, first + size))
+        history.append(flat(model))
+    return torch.stack(history)
+
+
+def test_later_jobs_continue_the_state_and_the_schedule(comm, shared_path):
+    expected, done = plain_training(8, 4 * comm.size, lambda number: 0.02 * (1 - number / 8)), 0
+    for seed, length in enumerate([3, 2, 3, 0]):  # they end with a round, in one, and with the run
+        job = Job(comm, shared_path, 32 * comm.size, model=network(seed))
+        mean, notes = AveragedModel(job.model), {"rates": defaultdict(list), "n": numpy.zeros(1)}
+        with contextlib.suppress(SystemExit), job.join(mean=mean, notes=notes):
+            assert job.run.progress == done / 8 and notes["n"] == len(notes["rates"]) == done
+            if done:
+                assert_close(flat(job.model), expected[done - 1], **CLOSE)
+                assert_close(flat(mean), expected[:done].mean(0), **CLOSE)
+            scheduler = LambdaLR(job.optimizer, lambda _, run=job.run: 1 - run.progress)
+            for _ in islice(job.steps(), length):
+                scheduler.step()
+                mean.update_parameters(job.model)
+                notes["rates"][done].append(scheduler.get_last_lr())
+                notes["n"] += 1
+                done += 1
+            if seed == 1:
+                sys.exit(0)
+    assert job.run.finished and done == 8
+    with pytest.raises(Mismatch, match=r"state \['notes'\], which .* lose"), job.join(mean=mean):
+        pass
+
+
+def test_an_exception_hands_in_nothing_and_the_job_may_try_again(comm, shared_path):
+    job, notes = Job(comm, shared_path, 1000), {"steps": 0}
+    with pytest.raises(FloatingPointError), job.join(notes=notes):
+        for _ in islice(job.steps(), 5):
+            notes["steps"] += 1
+        raise FloatingPointError
+    job.optimizer.synchronize()
+    assert comm.rank or not Store(shared_path).look().members
+    with job.join(notes=notes):
+        assert (job.run.round, job.run.progress) == (1, 12 * comm.size / 1000)
+        assert notes["steps"] == job.optimizer.state[job.model[0].bias]["step"] == 3
+        assert_close(flat(job.model), plain_training(3, 4 * comm.size)[-1], **CLOSE)
+
+
+def test_a_diverged_job_does_not_save_its_state(alone, tmp_path):
+    job = Job(alone, tmp_path)
+    with job.join(mean=(mean := AveragedModel(job.model))):
+        for _ in islice(job.steps(None, lambda: math.nan if job.run.round == 2 else 1), 7):
+            mean.update_parameters(job.model)
+        (tmp_path / "work/member.dead").touch()
+    assert mt.Checkpoints(tmp_path, comm="self").load(state={"mean": mean}) == 2
+    assert flat(mean).isfinite().all()
+
+
+@pytest.mark.parametrize("blocks", ["none", "one", "one per epoch"])
+def test_an_epoch_loop_continues(comm, shared_path, blocks):
+    job = Job(comm, shared_path, 48 * comm.size)
+    with job.join() if blocks == "one" else contextlib.nullcontext():
+        for _ in range(3):
+            assert job.run.active == (blocks == "one")
+            with job.join() if blocks == "one per epoch" else contextlib.nullcontext():
+                list(islice(job.steps(), 4))
+        assert not job.run.active and job.run.round == (4 if blocks == "one" else 6)
+    assert_close(flat(job.model), plain_training(12, 4 * comm.size)[-1], **CLOSE)
+
+
+def test_a_request_to_stop_while_joining_ends_all_loops(comm, shared_path, monkeypatch):
+    def make_directory(store, name, original=Store.make_directory):
+        if name == "work":
+            signal.raise_signal(signal.SIGUSR1)
+        original(store, name)
+
+    monkeypatch.setattr(Store, "make_directory", make_directory)
+    with (job := Job(comm, shared_path)).join():
+        assert job.train() == job.train() == [] and not (job.run.active or job.run.finished)
+
+
+def test_one_job_finishes_the_run_for_all(comm, half, shared_path):
+    with (job := Job(half, shared_path, 10**6)).join():
+        for number, _ in enumerate(job.steps(comm), 1):
+            assert number <= 6
+            if number == 4 and comm.rank == 0:
+                with job.optimizer.averaged_model():
+                    job.run.finish()
+    assert job.run.finished and (shared_path / "finished").exists()
+    assert verdicts(shared_path)[-1].counted[job.run.job]["steps"] == (3 if comm.rank else 1)
+    assert not (later := Job(comm, shared_path, 10**6)).train()
+    assert later.run.finished and torch.equal(flat(later.model), flat(job.model))
+
+
+def test_a_load_that_is_behind_or_undone_says_so(alone, tmp_path, caplog):
+    def warnings_of(function):
+        caplog.clear()
+        function()
+        return caplog.text
+
+    job, new = Job(alone, tmp_path / "a"), Job(alone, tmp_path / "b")
+    list(islice(job.steps(), 6))
+    load = mt.Checkpoints(tmp_path / "a", comm="self").load
+    export = partial(inspect.export, [f"{tmp_path}/a", f"--torch={tmp_path}/model.pt"])
+    for function in export, partial(load, job.model):
+        assert "after 1 of the shared run's 2 rounds" in warnings_of(function)
+    assert "replaces those weights" in warnings_of(lambda: next(job.steps()))
+    job.run.finish()
+    assert job.run.finished and not warnings_of(lambda: (load(job.model), job.train()))
+    load(new.model)
+    assert "reads the data from its start" in warnings_of(lambda: next(new.steps()))
+
+
+@pytest.mark.parametrize(("name", "done"), [("", 12), ("step-00000002.h5", 6)])
+def test_a_new_run_extends_or_rolls_back_another(comm, shared_path, name, done):
+    def files():
+        return {path: path.stat().st_mtime_ns for path in (shared_path / "old").rglob("*")}
+
+    size, old = 4 * comm.size, Job(comm, shared_path / "old", 48 * comm.size, keep_every=1)
+    with old.join(notes=(notes := {"steps": 0})):
+        LambdaLR(old.optimizer, lambda _: 1)
+        for _ in old.steps():
+            notes["steps"] += 1
+    before, options = files(), {"lr": 0.005, "kind": partial(AdamW, weight_decay=0.5)}
+    for number, start in enumerate([shared_path / "old" / name, None]):
+        job = Job(
+            comm, shared_path / "new", 14 * size, model=network(1), start_from=start, **options
+        )
+        with job.join(notes=(notes := {})):
+            assert job.run.progress == (done + number) / 14 and notes == {"steps": done}
+            LambdaLR(job.optimizer, lambda _: 1)
+            next(job.steps())
+    expected = plain_training(
+        done + 2, size, lambda n: 0.02 if n < done else 0.005, lambda n: 0.01 if n < done else 0.5
+    )
+    assert_close(flat(job.model), expected[-1], **CLOSE)
+    assert files() == before
+
+
+def test_a_new_run_starts_from_a_stored_one(alone, tmp_path, caplog):
+    old = Path(__file__).parents[1] / "pure/released/shared-run"
+    job = Job(alone, tmp_path / "a", 20, DILOCO, kind=SGD, start_from=old)
+    with job.join(new={"n": 1}):
+        assert torch.cat(job.train()).tolist() == list(range(12, 20))
+    assert "state['new'] is not loaded" in caplog.text
+    assert "lost      0 samples" in read(tmp_path / "a")[0][-1]
+    Job(alone, tmp_path / "b", 20, kind=SGD, start_from=old, shuffle=True).train()
+    assert verdicts(tmp_path / "b")[0].ranges == [(0, 8)] and "from its start" in caplog.text
+
+
+def test_mistakes_in_joining_are_named(alone, tmp_path):
+    job, new = Job(alone, tmp_path / "old", 12), partial(Job, alone, tmp_path / "new")
+    with pytest.raises(UsageError, match=r"finish\(\) inside"):
+        job.run.finish()
+    with job.join():
+        with pytest.raises(UsageError, match="use its sampler"):
+            next(job.run.batches(new().sampler, job.loader))
+        job.train()
+    plain = mt.Checkpoints(tmp_path / "plain", comm="self").save(1, model=network())
+    for text, mistake in {
+        "keep_every=0": lambda: new(keep_every=0),
+        "start_from=8": lambda: new(start_from=8),
+        "cannot be loaded in place": job.join(best=1.0).__enter__,
+        "rank 0 saves alone": job.join(optimizer=job.optimizer).__enter__,
+        "has no checkpoint": new(start_from=tmp_path / "typo").train,
+        "not of a SharedRun": new(start_from=plain).train,
+        "samples=12 includes the 12": new(12, start_from=tmp_path / "old").train,
+        "start_from=None, not": Job(alone, tmp_path / "old", 12, start_from=tmp_path / "old").train,
+    }.items():
+        with pytest.raises((UsageError, Mismatch), match=text):
+            mistake()
+    assert not (tmp_path / "new").exists()

@@ -29,7 +29,7 @@ def test_an_array_finishes_one_run_despite_preemption_scancel_and_kill(slurm, tm
     )
 
     def verdicts():
-        return [json.loads(path.read_text()) for path in run.glob("verdicts/*")]
+        return [json.loads(x.read_text()) for x in run.glob("verdicts/*") if x.name.isdecimal()]
 
     def starts(key, task):
         """Return the names under which a task is in the verdicts' `key`."""

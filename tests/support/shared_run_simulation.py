@@ -3,6 +3,7 @@
 Each job is a thread, of which one runs at a time, so a seed fixes the whole schedule. Before each
 file operation a job may be killed or frozen, or find the disk full. Its listings and failed lookups
 may be outdated, the reply to a rename may be lost, and a delta may be damaged or not finite.
+Hard links work only within a directory. Old files may be purged, and an older copy may come back.
 """
 
 import errno
@@ -22,7 +23,7 @@ from mpitrain.errors import Damaged, Error
 from mpitrain.shared_run import blocks
 from mpitrain.shared_run.decisions import NOT_FINITE, join_ranges
 from mpitrain.shared_run.member import BadDelta, Member, reading_delta
-from mpitrain.shared_run.store import Store, read_record, write_record
+from mpitrain.shared_run.store import FINISHING, Store, read_record, write_record
 
 LENGTH, EVERY, SAVE_EVERY = 23, 3, 2
 MAX_OPERATIONS = 100_000  # a schedule needs a few hundred
@@ -47,6 +48,7 @@ class World:
     def __init__(self, seed, total=60):
         self.random, self.total = random.Random(seed), total
         self.files, self.now, self.operations = {}, 0.0, 0  # files: {directory: {name: bytes}}
+        self.modified, self.beating, self.purged = {}, {}, {}  # by name: time, job and bytes
         self.weights = {}  # by the number of rounds, as first seen in any job
         self.trained, self.errors, self.seen = [], [], Counter()
         self._queue, self._threads, self._idle = [], [], threading.Semaphore(0)
@@ -84,8 +86,22 @@ class World:
         self.now, _, turn = heapq.heappop(self._queue)
         return turn
 
+    def purge(self, before):
+        """Remove the files that were last written or refreshed `before` that time."""
+        for directory, names in self.files.items():
+            for base in list(names):
+                name = f"{directory}/{base}".lstrip("/")
+                if name not in self.files and self.modified[name] < before:
+                    self.purged[name] = names.pop(base)
+
+    def copy_over(self, older):
+        """Leave what a copy of the run into its `older` files would."""
+        for directory, names in older.items():
+            self.files[directory] = names | self.files.get(directory, {})
+
     def verdicts(self):
-        found = self.files.get("verdicts", {})
+        found = {name.removeprefix("verdicts/"): x for name, x in self.purged.items()}
+        found = {k: x for k, x in (self.files.get("verdicts", {}) | found).items() if k.isdecimal()}
         return [json.loads(found[str(number)]) for number in range(len(found))]
 
 
@@ -135,6 +151,7 @@ class Client(Store):
     def link(self, source, target, durable=True):
         self._job.operation()
         data, (directory, _, base) = self._get(source), target.rpartition("/")
+        assert source.rpartition("/")[0] == directory, "a link across directories"
         if ".delta." in target and self._job.happens("bad_delta"):
             data = data[: self._world.random.randrange(len(data) - 1)]
         if base not in self._world.files.get(directory, ()):
@@ -147,14 +164,33 @@ class Client(Store):
             raise OSError(errno.ENOTEMPTY, "not empty")
         if source in files:
             files[target] = files.pop(source)
+            self._world.modified.update({f"{target}/{x}": self._world.now for x in files[target]})
         self._drop(source)
         self._put(target, data)
+        self._world.modified[target] = self._world.modified[source]
         if self._job.happens("freeze"):  # the reply is lost, and the client asks again
             raise OSError(errno.ENOENT, "missing")
 
     def remove(self, name):
         self._job.operation()
         self._drop(name)
+
+    def refresh(self, name):
+        self._job.operation()
+        self._world.modified[name] = self._world.now
+
+    def modified(self, name):
+        self._job.operation()
+        job = self._world.beating.get(name)
+        return self._world.now if job and not job.frozen else None
+
+    @contextmanager
+    def heartbeat(self, name):
+        self._world.beating[name] = self._job
+        try:
+            yield
+        finally:
+            self._world.beating.pop(name, None)
 
     def _get(self, name):
         directory, _, base = name.rpartition("/")
@@ -167,6 +203,7 @@ class Client(Store):
         if directory and directory not in self._world.files:
             raise OSError(errno.ENOENT, "missing")
         self._world.files.setdefault(directory, {})[base] = data
+        self._world.modified[name] = self._world.now
         if base not in (names := self._cache.get(directory, (0, []))[1]):
             names.append(base)  # a client sees its own changes
 
@@ -208,16 +245,18 @@ class History:
     def apply(self, mean):
         self.weights = self.weights + read_record(mean)["batches"]
 
-    def save(self, directory, rounds, samples):
+    def save(self, directory, rounds, record):
+        self._job.world.seen[f"saves of {rounds}"] += 1
+        self._job.sleep(self._job.save_seconds)
         with self._job.store.create(f"{directory}/{file_name(rounds)}") as file:
-            write_record(file, {"weights": self.weights, "samples": samples})
+            write_record(file, {"weights": self.weights, **record})
 
     def load(self, path):
         self._job.sleep(self._job.load_seconds)
         if (state := self._job.store.read(path)) is None:
             raise Damaged("missing")
         self.weights = state["weights"]
-        return state["samples"]
+        return state
 
 
 class Job:
@@ -227,7 +266,9 @@ class Job:
         self.world, self.name, self.faults = world, name, faults or Faults()
         self.size, self.seconds, self.steps, self.every = size, seconds, steps, every
         self.load_seconds, self.operations, self.dead = 0.1, 0, False
-        self.script = {}  # by the number of the operation: "kill" or "freeze"
+        self.save_seconds, self.frozen, self.finishes = 0, False, False
+        self.entries, self.defers_saves = [], False  # the steps of further loops
+        self.script = {}  # by the number of the operation: "kill", "freeze" or "stop"
         self.turn = threading.Lock()
         self.turn.acquire()
         self.store, self.model = Client(self), History(self)
@@ -252,15 +293,30 @@ class Job:
         if self.dead:
             raise Killed
         if scripted == "freeze" or self.happens("freeze"):
+            self.frozen = True
             self.sleep(25 if scripted else world.random.choice([0.5, 4, 10, 40]))
+            self.frozen = False
+        if scripted == "stop":
+            self.steps = 0
         self.sleep(world.random.random() / 50)
 
     def main(self):
         self.member = Member(self.store, self.model, self.name, self.world.total, SAVE_EVERY, self)
+        self.member.defers_saves = self.defers_saves
+        self._loop()
+        for steps in self.entries:
+            self.steps = steps
+            self._loop()
+        if self.finishes:
+            self.store.touch(FINISHING)
+        self.member.close()
+        self._check_weights()
+
+    def _loop(self):
         member, claimed = self.member, []
         member.agree_on({"samples": self.world.total})
         member.join()
-        while self.steps and not (member.finished or member.stopped):
+        while self.steps > 0 and not (member.finished or member.stopped):
             self._check_weights()
             claimed = claimed or member.claim(LENGTH, self.size, self.every)
             self.model.delta.append(batch := claimed.pop(0))
@@ -270,9 +326,10 @@ class Job:
             if member.step() or len(self.model.delta) == self.every:
                 member.end_round(self._work())
                 self.model.delta = []
+            if member.is_save_due:
+                member.save()
         member.leave(self._work(), claimed)
-        member.close()
-        self._check_weights()
+        self.model.delta = []
 
     def _work(self):
         return {"samples": self.size * len(self.model.delta), "ranges": self.model.delta}
@@ -294,6 +351,9 @@ def random_schedule(seed):
             bad_delta=pick([0, 0.1]),
         )
         job = Job(world, name, faults, pick([1, 2, 3]), pick([0.05, 0.5, 2]), pick([2, 7, 99, 99]))
+        job.save_seconds, job.defers_saves = pick([0, 0, 8]), pick([False, True])
+        job.entries, job.finishes = pick([[], [], [1, 4]]), world.random.random() < 0.05
+        job.script = pick([{}, {}, {world.random.randrange(60): "stop"}])
         world.start(job, at=pick([0, 0, 1, 6]))
     world.run()
     return world
@@ -314,7 +374,8 @@ def finish_and_check(world):
     assert verdicts[: len(earlier)] == earlier
     for number, verdict in enumerate(verdicts, 1):
         learned += [batch for work in verdict["counted"].values() for batch in work["ranges"]]
-        assert (verdict["samples"] >= world.total) == (number == len(verdicts))
+        is_last = verdict["samples"] >= world.total or "final" in verdict
+        assert is_last == (number == len(verdicts))
         assert number not in world.weights or world.weights[number][1:] == learned
         world.seen.update(verdict["left_out"].values())
     for batches in learned, world.trained:
@@ -322,6 +383,7 @@ def finish_and_check(world):
     assert json.loads(world.files[""][file_name(len(verdicts))])["weights"][1:] == learned
     assert last.member.finished and "finished" in world.files[""]
     assert sum(name.endswith(".h5") for name in world.files[""]) <= 2
+    assert not [name for name in world.files[""] if ".partial." in name]
     assert not [name for name in world.files["work"] if ".delta." in name]
     return verdicts
 

@@ -103,6 +103,7 @@ import re
 from typing import NamedTuple
 
 SHARED_RUN = "shared-run.json"  # marks a directory whose checkpoints belong to a SharedRun
+RUN_RECORD = "shared_run"       # the key in their `extra`
 FORMAT = "mpitrain-checkpoint"
 VERSION = 4          # the newest format_version; raised when a reader needs to know
 MIN_READER = 1       # the oldest VERSION that reads a file without typed values

@@ -25,7 +25,7 @@ from mpitrain.checkpoint.format.dtypes import DTYPES
 from mpitrain.checkpoint.format.layout import LARGEST_TEXT, block_count
 from mpitrain.checkpoint.reading.read_errors import error_number, reading, unreadable
 from mpitrain.checkpoint.storage import files
-from mpitrain.checkpoint.writing.interpreter import command
+from mpitrain.checkpoint.writing.interpreter import command, stop_signals_blocked
 from mpitrain.checkpoint.writing.sharded import shard_name
 from mpitrain.config import child_environment
 from mpitrain.errors import Damaged
@@ -223,10 +223,11 @@ class Lister:
             _ended(self._process)
         self._begun = path, state
         one = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-        self._process = subprocess.Popen(  # threads' stacks would count against MEMORY
-            command(code, path), env=child_environment(**one), stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        weakref.finalize(self, _ended, self._process)
+        with stop_signals_blocked():
+            self._process = subprocess.Popen(  # threads' stacks would count against MEMORY
+                command(code, path), env=child_environment(**one), stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+            weakref.finalize(self, _ended, self._process)
 
 
 def _communicate(process):

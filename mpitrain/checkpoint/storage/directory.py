@@ -4,6 +4,7 @@ Not the checkpoints themselves: see `save` and `load`. Only rank 0 uses this, ap
 """
 
 import contextlib
+import glob
 import json
 import logging
 import os
@@ -11,7 +12,7 @@ import re
 import socket
 import time
 
-from mpitrain.checkpoint.format.layout import file_name, step_of
+from mpitrain.checkpoint.format.layout import SHARED_RUN, file_name, step_of
 from mpitrain.checkpoint.storage import fence, files
 from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem
@@ -63,6 +64,17 @@ class Directory:
     def abandon(self, name, abandoned=True):
         """Mark a checkpoint as abandoned, or no longer."""
         self._mark(_marker(name), abandoned)
+
+    def warn_if_behind(self, step):
+        """Warn if this is a shared run that has more rounds than its checkpoint `step`."""
+        if not os.path.exists(self.file(SHARED_RUN)):
+            return
+        names = glob.glob("*", root_dir=self.file("verdicts"))
+        rounds = 1 + max(map(int, filter(str.isdecimal, names)), default=-1)
+        if rounds > step:
+            LOG.warning("%s has the weights after %d of the shared run's %d rounds; a job saves "
+                        "the newest when it leaves `with run.join(sampler):`",
+                        self.file(file_name(step)), step, rounds)
 
     def _names(self):
         try:

@@ -13,7 +13,6 @@ import json
 import mmap
 import os
 import select
-import signal
 import socket
 import subprocess
 import sys
@@ -22,11 +21,10 @@ import weakref
 from mpitrain.checkpoint.format.rawbytes import copy_into
 from mpitrain.checkpoint.storage import fence
 from mpitrain.checkpoint.storage.directory import LOG
-from mpitrain.checkpoint.writing.interpreter import command
+from mpitrain.checkpoint.writing.interpreter import command, stop_signals_blocked
 from mpitrain.config import child_environment, environment
 from mpitrain.runtime import exit_hooks
 from mpitrain.runtime.preemption import outcome
-from mpitrain.runtime.preemption.ending import SIGNALS
 from mpitrain.utils import memfile
 
 BOOT = "from mpitrain.checkpoint.writing.writer import main; main(int(sys.argv[1]), sys.argv[2])"
@@ -51,7 +49,7 @@ class Background:
         if self._process is None or self._process.poll() is not None:
             mine, theirs = socket.socketpair()
             attempt = fence.own_attempt()
-            with theirs, _stop_signals_blocked():
+            with theirs, stop_signals_blocked():
                 self._process = subprocess.Popen(
                     command(BOOT, str(theirs.fileno()), json.dumps(attempt)),
                     pass_fds=[theirs.fileno()],
@@ -134,16 +132,6 @@ class Memory:
         weakref.finalize(self, os.close, self.file)
         os.truncate(self.file, max(1, nbytes))
         self.map = mmap.mmap(self.file, max(1, nbytes))
-
-
-@contextlib.contextmanager
-def _stop_signals_blocked():
-    """Let a new process inherit that: a scheduler signals every process, also during a save."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def _read_reply(line):

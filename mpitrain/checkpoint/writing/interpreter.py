@@ -1,6 +1,8 @@
 """The command that starts a fresh interpreter which finds the modules that this one finds."""
 
+import contextlib
 import json
+import signal
 import sys
 from pathlib import Path
 
@@ -15,3 +17,15 @@ def command(code, *arguments):
     path = sys.path + [PACKAGES] * (PACKAGES not in sys.path)
     boot = "import sys, json; sys.path[:] = json.loads(sys.argv.pop(1)); " + code
     return [sys.executable, "-c", boot, json.dumps(path), *arguments]
+
+
+@contextlib.contextmanager
+def stop_signals_blocked():
+    """Let a new process inherit that: a scheduler signals every process of a job."""
+    from mpitrain.runtime.preemption.ending import SIGNALS  # would slow the new process's start
+
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -38,8 +38,9 @@ def read(path: str) -> tuple[list[str], list[RoundResult]]:
     if not (verdicts and settings):
         return [*lines, "progress  no round yet", *damaged], []
     last, total = verdicts[-1], settings["samples"]
-    works = [work for verdict in verdicts for work in verdict.counted.values()]
-    lost = claimed - sum(end - start for work in works for start, end in work["ranges"])
+    lost = claimed - sum(end - start for verdict in verdicts for start, end in verdict.ranges)
+    first = verdicts[0]  # earlier samples are inherited, or their verdicts are purged
+    lost -= first.samples - sum(work["samples"] for work in first.counted.values())
     lines += [
         f"progress  {last.samples:,} of {total:,} samples ({min(last.samples / total, 1):.1%})",
         f"rounds    {last.round + 1}, the last on {time.ctime(last.time)}",

@@ -1,6 +1,7 @@
 """The protocol between the jobs of a shared run, in a seeded simulation."""
 
 from collections import Counter
+from copy import deepcopy
 from itertools import pairwise
 
 import pytest
@@ -148,3 +149,68 @@ def test_a_job_that_computes_other_weights_gets_a_state_or_fails():
     start_deviant(world)
     world.run()
     assert list(map(type, world.errors)) == [Damaged]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_purge_of_old_files_does_not_end_a_live_run(seed, monkeypatch):
+    world, (stale, age) = World(seed, total=300), (Faults(stale=seed % 2), 25 + seed)
+    sleep = world.sleep
+
+    def purge_and_sleep(job, seconds):
+        if job.name == "a":
+            world.purge(world.now - age)
+        sleep(job, seconds)
+
+    monkeypatch.setattr(world, "sleep", purge_and_sleep)
+    world.start(Job(world, "a", stale))
+    world.start(Job(world, "late", stale), at=50)
+    world.start(Job(world, "outsleeps-its-verdict", seconds=60, steps=1))
+    world.run()
+    assert "verdicts/0" in world.purged and "0" not in world.files["verdicts"]
+    assert all(name.startswith("verdicts/") for name in world.purged)
+    finish_and_check(world)
+
+
+@pytest.mark.parametrize("lost", ["blocks/", "blocks/12-", "step-"])
+def test_what_a_purge_takes_from_a_run_that_has_just_resumed_is_rebuilt(lost, monkeypatch):
+    def purge_once():
+        world.modified.update({name: -1 for name in world.modified if name.startswith(lost)})
+        world.purge(before=0)
+        monkeypatch.undo()
+
+    run(world := World(0), a={"steps": 4})
+    monkeypatch.setattr(world.start(Job(world, "b", size=3)), "_check_weights", purge_once)
+    world.start(Job(world, "newcomer"), at=1)
+    world.run()
+    assert world.purged
+    finish_and_check(world)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_run_that_is_copied_over_its_older_self_repeats_no_sample(seed):
+    world = World(seed, total=120)
+    run(world, a={"steps": 1 + seed % 4}, b={"steps": 2, "size": 3})
+    older = deepcopy(world.files)
+    run(world, c={"steps": 1 + seed}, d={"steps": seed // 2, "size": 1})
+    if seed % 3 == 2:  # the copy of a live run has read this directory first
+        world.files["blocks"] = {}
+    world.copy_over(older)
+    run(world, e={"size": 1}, f={"faults": Faults(stale=1)})
+    finish_and_check(world)
+
+
+def test_jobs_that_start_together_save_once():
+    world = World(0)
+    for name in "abcde":
+        world.start(Job(world, name)).save_seconds = 100
+    world.run()
+    assert world.seen["saves of 0"] == 1
+    finish_and_check(world)
+
+
+def test_one_job_finishes_the_run_for_all():
+    world = World(0, total=10**6)
+    world.start(Job(world, "a", steps=4, every=1000)).finishes = True
+    (other,) = run(world, b={"every": 1000})
+    (verdict,) = finish_and_check(world)
+    assert verdict["counted"].keys() == {"a", "b"} and other.member.finished and world.now < 10

@@ -1,0 +1,62 @@
+"""Starts a new run from a checkpoint of another, whose directory it only reads."""
+
+import os
+from typing import Any
+
+from mpitrain.checkpoint.load import newest_sound
+from mpitrain.checkpoint.settings import differences
+from mpitrain.checkpoint.storage.directory import Directory
+from mpitrain.comm.alone import Alone
+from mpitrain.errors import Mismatch, UsageError
+from mpitrain.shared_run import blocks
+from mpitrain.shared_run.decisions import Range
+from mpitrain.shared_run.member import LOG
+from mpitrain.shared_run.store import SETTINGS, Store
+from mpitrain.shared_run.weights import Weights
+
+KEY = "start_from"  # in the settings, relative to the run's directory
+
+
+def check(store: Store, own: str | None, of_run: str | None) -> None:
+    """Refuse to ignore a job's origin. Once the run has a state, jobs may leave it out."""
+    if own != of_run and (own or store.is_new()):
+        old, new = (x and os.path.realpath(store.locate(x)) for x in (of_run, own))
+        raise Mismatch(
+            f"{store.path} holds a run with start_from={old!r}, not {new!r}: use that, or give "
+            "SharedRun a new directory"
+        )
+
+
+def load(
+    path: str, weights: Weights, optimizer: Any, settings: dict[str, Any]
+) -> tuple[int, list[Range]]:
+    """Load a checkpoint, or a directory's newest. Return its samples, and the data to skip."""
+    path, groups = _find(path), [dict(group) for group in optimizer.param_groups]
+    record, store = weights.load(path, of_other_run=True), Store(os.path.dirname(path))
+    if record["samples"] >= settings["samples"]:
+        raise UsageError(
+            f"samples={settings['samples']} includes the {record['samples']} that {path} has "
+            "trained on: give more"
+        )
+    old = record.get("settings") or store.read(SETTINGS) or {}
+    changed = {key for key in old if any(differences(old[key], settings.get(key), key))}
+    for group, own in zip(optimizer.param_groups, groups, strict=True):
+        group.update({key: value for key, value in own.items() if f"optimizer.{key}" in changed})
+    trained = blocks.trained(store, record["round"], record)
+    if record["samples"] and ("sampler" in changed or not trained):
+        LOG.warning("%s has no position for this sampler: the data is read from its start", path)
+        trained = []
+    return record["samples"], trained
+
+
+def _find(path: str) -> str:
+    if os.path.isfile(path):
+        return path
+    directory = Directory(path)
+    directory.read_only = True
+    if index := newest_sound(Alone(), directory, []):
+        return str(index.path)
+    raise UsageError(
+        f"start_from={path!r} has no checkpoint: give the directory of a SharedRun, or one of its "
+        "files step-*.h5"
+    )
