@@ -136,6 +136,13 @@ class StopMonitor:
             self._ending._heed(self.outcome)
         return self.outcome is not None
 
+    def inherit(self, earlier: StopMonitor) -> None:
+        """Keep the requests that reached a monitor of the same run, except in a notebook. Local."""
+        if not hasattr(sys, "ps1"):
+            self._called_at = earlier._called_at
+            for reason in earlier._ending.reasons:
+                self._ending._ask(reason)
+
     def resumed(self, step: int) -> None:
         """Record that this start has loaded the checkpoint of `step`. Local."""
         if self._run_dir:

@@ -35,7 +35,7 @@ class Feed:
     def __next__(self) -> tuple[Range, Any]:
         item = next(self._items, _END)
         if item is _END and len(self._unread) == len(self.claimed):
-            with self._sampler._reading(self._positions()):
+            with self._sampler._reading(_positions(self._unread, self._sampler.global_batch)):
                 self._items = worker_signals.start(self._loader)
                 item = next(self._items, _END)
         if item is _END or len(self._unread) == len(self.claimed):
@@ -45,9 +45,11 @@ class Feed:
             )
         return self.claimed.popleft(), item
 
-    def _positions(self) -> Iterator[int]:
-        while self._unread:
-            yield self._unread.popleft()[1] - self._sampler.global_batch
+
+def _positions(unread: deque[Range], size: int) -> Iterator[int]:
+    """As a method of `Feed`, it would form a cycle that keeps the loader's workers alive."""
+    while unread:
+        yield unread.popleft()[1] - size
 
 
 def reseed(position: int) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
+from torch.optim.lr_scheduler import LRScheduler
 
 from mpitrain import compressors
 from mpitrain.checkpoint.contents import names, per_rank, rng
@@ -94,6 +95,11 @@ class Learner:
                 raise UsageError(
                     f"state[{name!r}] needs all ranks for a save, but in a SharedRun rank 0 saves "
                     "alone: leave it out. The run's optimizer is saved anyway"
+                )
+            if isinstance(item, LRScheduler):
+                raise UsageError(
+                    f"state[{name!r}] is a scheduler, which counts only one job's steps: instead "
+                    "create LambdaLR(optimizer, lambda _: f(run.progress)) inside the block"
                 )
         self.objects = new
         return old.keys() != new.keys() or any(old[name] is not new[name] for name in new)

@@ -20,10 +20,10 @@ KEY = "start_from"  # in the settings, relative to the run's directory
 def check(store: Store, own: str | None, of_run: str | None) -> None:
     """Refuse to ignore a job's origin. Once the run has a state, jobs may leave it out."""
     if own != of_run and (own or store.is_new()):
-        old, new = (x and os.path.realpath(store.locate(x)) for x in (of_run, own))
+        advice = "give that" if store.is_new() else "leave out start_from to continue it"
         raise Mismatch(
-            f"{store.path} holds a run with start_from={old!r}, not {new!r}: use that, or give "
-            "SharedRun a new directory"
+            f"{store.path} holds a run with start_from={of_run!r}, not {own!r}, relative to that "
+            f"directory: {advice}, or give SharedRun a new directory"
         )
 
 
@@ -39,7 +39,7 @@ def load(
             "trained on: give more"
         )
     old = record.get("settings") or store.read(SETTINGS) or {}
-    changed = {key for key in old if any(differences(old[key], settings.get(key), key))}
+    changed = {key for key, own in settings.items() if any(differences(old.get(key), own, key))}
     for group, own in zip(optimizer.param_groups, groups, strict=True):
         group.update({key: value for key, value in own.items() if f"optimizer.{key}" in changed})
     trained = blocks.trained(store, record["round"], record)

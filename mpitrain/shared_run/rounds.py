@@ -49,6 +49,7 @@ class SharedRounds(JobRounds):
         self._settings |= settings.of_training(self._learner, tools.optimizer, options)
         self._optimizer, self._store = tools.optimizer, Store(run.directory)
         self.active = False  # between joining and leaving
+        self.expects_block = False  # `join` was called, and its context is not yet entered
         self._block: Sampler | None = None  # that of the open `with` block
         self._claimed = deque[Range]()
         self._pending: list[Range] = []  # batches since the last step
@@ -58,8 +59,13 @@ class SharedRounds(JobRounds):
         self._can_continue = False  # the member has left in good order
         self._due = torch.zeros(1, dtype=torch.int64, device="cpu")
 
+    @property
+    def has_work(self) -> bool:
+        return self.active and not (self._run.finished or self._stopped or self._is_finishing)
+
     @contextmanager
     def block(self, sampler: Sampler, state: Mapping[str, Any] | None) -> Iterator[None]:
+        self.expects_block = False
         self._check_entry(sampler)
         self._can_continue &= not self._learner.set_objects(state)
         self._enter(sampler, defers_saves=bool(state))
@@ -89,7 +95,7 @@ class SharedRounds(JobRounds):
         self._exit()
 
     def finish_run(self) -> None:
-        if not (self.active or self._can_continue):
+        if not (self._block is not None if self.active else self._can_continue):
             raise UsageError("call a SharedRun's finish() inside `with run.join(sampler):`")
         if not self._run.finished:
             self._on_root(lambda: self._store.touch(FINISHING))
@@ -132,6 +138,8 @@ class SharedRounds(JobRounds):
                 f"sampler={sampler!r:.60}: give an mt.Sampler over the optimizer's "
                 f"{self._comm.size} ranks; under torchrun, with comm=torch.distributed.group.WORLD"
             )
+        if self.expects_block:
+            raise UsageError("join() was called without `with`: write `with run.join(sampler):`")
         if self._block is not None:
             raise UsageError("this SharedRun's join() is open: use its sampler, or end it first")
         if self.active:
@@ -139,7 +147,10 @@ class SharedRounds(JobRounds):
 
     def _enter(self, sampler: Sampler, defers_saves: bool = False) -> None:
         run, self._batch_size = self._run, sampler.global_batch
-        self._monitor = StopMonitor(self._comm)  # first, for a request to stop while it joins
+        monitor = StopMonitor(self._comm)  # first, for a request to stop while it joins
+        if hasattr(self, "_monitor"):
+            monitor.inherit(self._monitor)
+        self._monitor: StopMonitor = monitor
         self._is_finishing = False
         try:
             with self._watching_loads():
@@ -192,7 +203,7 @@ class SharedRounds(JobRounds):
         self._feed: Feed | None = Feed(sampler, loader, self._claimed)
         ahead, length = self._comm.broadcast_object(self._feed.read_ahead), sampler.length
         size, count = self._batch_size, max(self._method.every, ahead)
-        while self._run.active and not (self._stopped or self._is_finishing):
+        while self.has_work:
             if not self._pending and self._monitor.should_stop():
                 return
             if self._is_save_due and not self._steps:  # the program has updated `state` by now
@@ -203,6 +214,7 @@ class SharedRounds(JobRounds):
                     f"the optimizer has made no step in {MAX_BATCHES_PER_STEP} batches, so the run "
                     "would never end: call its step() in the loop"
                 )
+            self._feed = self._feed or Feed(sampler, loader, self._claimed)  # in a later block
             while len(self._claimed) < ahead:
                 self._feed.extend(self._on_root(lambda: self._member.claim(length, size, count)))
             if self._needs_seeds and (position := self._claimed[0][0]):

@@ -88,7 +88,7 @@ class SharedRun(JobGroup):
     @property
     def active(self) -> bool:
         """Whether this job has joined and has more to train: the condition of an epoch loop."""
-        return bool(self._rounds and self._rounds.active and not self.finished)
+        return bool(self._rounds and self._rounds.has_work)
 
     def join(
         self, sampler: Sampler, *, state: Mapping[str, Any] | None = None
@@ -96,7 +96,8 @@ class SharedRun(JobGroup):
         """Return a context in which this job takes part in the run. Collective.
 
         Entering loads the run's weights, optimizer state and `state`, and sets `progress`. Leaving
-        hands in this job's delta and saves; after an exception it does neither.
+        hands in this job's delta and saves, unless `batches` has ended and done so. After an
+        exception it does neither.
 
         Args:
             sampler: A `Sampler` over the optimizer's ranks. Only its batch size may differ by job.
@@ -108,7 +109,9 @@ class SharedRun(JobGroup):
             UsageError: An argument is invalid, or the run has 16 jobs.
             SaveFailed: The directory cannot be written. All finished rounds stay.
         """
-        return self._attached().block(sampler, state)
+        rounds = self._attached()
+        rounds.expects_block = True
+        return rounds.block(sampler, state)
 
     def batches(self, sampler: Sampler, loader: Any) -> Iterator[Any]:
         """Yield batches that no other job reads in their epoch. Collective.
@@ -128,7 +131,7 @@ class SharedRun(JobGroup):
     def finish(self) -> None:
         """Finish the run for all jobs, as for early stopping. Collective.
 
-        This job's loop yields no further batch, and all jobs hand in their deltas for a last round.
+        Call it inside `join`. The loop yields no further batch, and all jobs make a last merge.
         """
         self._attached().finish_run()
 

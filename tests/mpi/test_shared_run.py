@@ -2,7 +2,9 @@
 
 import contextlib
 import errno
+import gc
 import math
+import multiprocessing
 import random
 import shutil
 import signal
@@ -533,6 +535,38 @@ def test_an_epoch_loop_continues(comm, shared_path, blocks):
     assert_close(flat(job.model), plain_training(12, 4 * comm.size)[-1], **CLOSE)
 
 
+@pytest.mark.parametrize("block", [False, True])
+def test_a_request_to_stop_lasts_through_later_epochs(comm, shared_path, block):
+    job, lengths = Job(comm, shared_path, 1000), []
+    for epoch in range(3):
+        with job.join() if block else contextlib.nullcontext():
+            lengths.append(len(list(islice(steps := job.steps(), 2))))
+            if epoch == 0 and comm.rank == comm.size - 1:
+                signal.raise_signal(signal.SIGUSR1)
+            steps.close()
+    assert lengths == [2, 0, 0]
+
+
+def test_the_workers_of_an_epoch_end_with_it(alone, tmp_path, request):
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    job, before = Job(alone, tmp_path), set(multiprocessing.active_children())
+    job.loader = DataLoader(range(len(DATA)), batch_sampler=job.sampler, num_workers=1)
+    with job.join():
+        for _ in range(2):
+            next(job.steps())
+            assert len(set(multiprocessing.active_children()) - before) == 1
+    assert set(multiprocessing.active_children()) <= before
+
+
+def test_one_iterator_serves_several_blocks(alone, tmp_path):
+    steps, seen = (job := Job(alone, tmp_path)).steps(), []
+    for _ in range(2):
+        with job.join():
+            seen += islice(steps, 2)
+    assert torch.cat(seen).tolist() == list(range(16))
+
+
 def test_a_request_to_stop_while_joining_ends_all_loops(comm, shared_path, monkeypatch):
     def make_directory(store, name, original=Store.make_directory):
         if name == "work":
@@ -551,6 +585,7 @@ def test_one_job_finishes_the_run_for_all(comm, half, shared_path):
             if number == 4 and comm.rank == 0:
                 with job.optimizer.averaged_model():
                     job.run.finish()
+                assert not job.run.active
     assert job.run.finished and (shared_path / "finished").exists()
     assert verdicts(shared_path)[-1].counted[job.run.job]["steps"] == (3 if comm.rank else 1)
     assert not (later := Job(comm, shared_path, 10**6)).train()
@@ -611,12 +646,21 @@ def test_a_new_run_starts_from_a_stored_one(alone, tmp_path, caplog):
     assert "lost      0 samples" in read(tmp_path / "a")[0][-1]
     Job(alone, tmp_path / "b", 20, kind=SGD, start_from=old, shuffle=True).train()
     assert verdicts(tmp_path / "b")[0].ranges == [(0, 8)] and "from its start" in caplog.text
+    copy = shutil.copy(old / "step-00000001.h5", tmp_path)  # without the old run's settings
+    job = Job(alone, tmp_path / "c", 20, kind=partial(SGD, weight_decay=0.5), start_from=copy)
+    assert job.train() and job.optimizer.param_groups[0]["weight_decay"] == 0.5
 
 
 def test_mistakes_in_joining_are_named(alone, tmp_path):
     job, new = Job(alone, tmp_path / "old", 12), partial(Job, alone, tmp_path / "new")
     with pytest.raises(UsageError, match=r"finish\(\) inside"):
         job.run.finish()
+    with pytest.raises(UsageError, match=r"finish\(\) inside"):
+        for _ in job.steps():
+            job.run.finish()
+    job.join()
+    with pytest.raises(UsageError, match="was called without `with`"):
+        job.train()
     with job.join():
         with pytest.raises(UsageError, match="use its sampler"):
             next(job.run.batches(new().sampler, job.loader))
@@ -627,10 +671,11 @@ def test_mistakes_in_joining_are_named(alone, tmp_path):
         "start_from=8": lambda: new(start_from=8),
         "cannot be loaded in place": job.join(best=1.0).__enter__,
         "rank 0 saves alone": job.join(optimizer=job.optimizer).__enter__,
+        "counts only one job's": job.join(rate=LambdaLR(job.optimizer, lambda _: 1)).__enter__,
         "has no checkpoint": new(start_from=tmp_path / "typo").train,
         "not of a SharedRun": new(start_from=plain).train,
         "samples=12 includes the 12": new(12, start_from=tmp_path / "old").train,
-        "start_from=None, not": Job(alone, tmp_path / "old", 12, start_from=tmp_path / "old").train,
+        "leave out start_from": Job(alone, tmp_path / "old", 12, start_from=tmp_path / "old").train,
     }.items():
         with pytest.raises((UsageError, Mismatch), match=text):
             mistake()
