@@ -45,6 +45,7 @@ class SharedRounds(JobRounds):
     ) -> None:
         self._run, self._comm, self._method = run, tools.comm, options["synchronizer"]
         self._learner = Learner(tools, model, options["compressor"])
+        self._member: Member  # on rank 0, once it has joined
         self._settings = {"experiment": run._experiment, "samples": run.samples}
         self._settings |= settings.of_training(self._learner, tools.optimizer, options)
         self._optimizer, self._store = tools.optimizer, Store(run.directory)
