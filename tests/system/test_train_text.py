@@ -198,13 +198,15 @@ def test_a_request_to_stop_saves_and_prints_the_command_that_goes_on(tmp_path, h
 @pytest.mark.long
 def test_a_job_of_another_size_finishes_the_shared_run_that_a_stopped_one_began(tmp_path):
     store, run = Store(tmp_path / "shared"), tmp_path / "run"
-    options = *SMALL[:-1], f"--shared-run={store.path}", "--samples=400", "--method=local_sgd(4)"
+    options = *SMALL[:-1], f"--shared-run={store.path}", "--samples=400", "--beta1=0.5"
+    options += ("--method=diloco(every=4, lr=1, momentum=0.75)+int8",)
     first = launched(*options, ranks=1, launcher=("--run-dir", run), job=PACED, PACE="0.2")
     until(lambda: store.verdict(0), first)
     os.kill(records.processes(run)[0].pid, signal.SIGUSR1)
     assert ended(first).returncode == outcome.read(run).code == 75, first.out + first.err
     assert "--out" not in first.out.partition("to join it again:")[2]
     assert "the run is finished" in finished(*options, "--eval-every=40")
+    assert store.read("shared-run.json")["optimizer.betas"] == [[0.5, 0.95]]
 
     jobs = {rows(job, "start")[0]["ranks"]: job for job in tmp_path.glob("shared/jobs/*")}
     steps = rows(jobs[1], "stopped")[0]["step"] + RANKS * rows(jobs[RANKS], "summary")[0]["step"]

@@ -17,6 +17,7 @@ from options import options  # noqa: E402
     [
         ("--steps=0", "'0': give an integer of at least 1"),
         ("--lr=inf", "'inf': give a number above"),
+        ("--beta1=1", "'1': give a number from 0 to below 1"),
         ("--bucket-bytes=all", "'all': give a number of bytes, or auto"),
         ("--bach=4", "unknown option '--bach'; did you mean '--batch'"),
         ("--samples=9", "give --shared-run DIR"),
