@@ -48,8 +48,8 @@ class SharedRun(JobGroup):
     Example:
         ```python
         run = mt.SharedRun("runs/big", samples=10**9)
-        method = mt.LocalSGD(every=200, between=run)
-        optimizer = mt.DistributedOptimizer(adamw, model, synchronizer=method)
+        method = mt.DiLoCo(every=16, lr=1, momentum=0.75, between=run)
+        optimizer = mt.DistributedOptimizer(adamw, model, synchronizer=method)  # first beta 0.5
         with run.join(sampler):
             for x, y in run.batches(sampler, loader):
                 ...

@@ -33,6 +33,15 @@ JOB = ROOT / "tests/slurm/programs/paced.py", "--width=64", "--layers=2", "--con
 STEPS, BATCH, JOBS, SEEDS = 1000, 8, 4, (1, 2, 3)
 PACE = 0.05  # seconds of sleep in a step, so that four jobs on two cores keep the same speed
 ROUNDS_PER_CHANGE, PAUSE_ROUNDS, SECONDS = 5, 7, 3000
+# These settings were tuned on seed 11.
+ONE_JOB = "--lr=0.02", "--beta1=0.8"
+DILOCO = "--method=diloco(every={}, lr=1, momentum=0.75)+int8"
+SHARED = {
+    "steady": (DILOCO.format(16), "--beta1=0.5"),
+    "changing": (DILOCO.format(16), "--beta1=0.5"),
+    "long-rounds": (DILOCO.format(100), "--beta1=0.5"),
+    "local-sgd": (),
+}
 
 
 def spread(values):
@@ -47,9 +56,9 @@ def start(stack, *options, pace=0):
     return job
 
 
-def train_shared(stack, store, seed, changing):
+def train_shared(stack, store, options, changing):
     """Return the times of the kills. Changes stop or kill the oldest job in turn, in mid-round."""
-    options = f"--shared-run={store.path}", f"--samples={STEPS * BATCH * JOBS}", f"--seed={seed}"
+    options = *options, f"--shared-run={store.path}", f"--samples={STEPS * BATCH * JOBS}"
     jobs = [start(stack, *options, pace=PACE) for _ in range(JOBS)]
     kills, changes, deadline = [], 0, time.time() + SECONDS
     while any(job.poll() is None for job in jobs):
@@ -78,11 +87,11 @@ def measure_loss(folder, stack):
         for case, batch in ("large", JOBS * BATCH), ("small", BATCH):
             out = folder / f"{case}-{seed}"
             options = f"--out={out}", f"--steps={STEPS}", f"--batch={batch}", f"--seed={seed}"
-            assert start(stack, *options).wait(SECONDS) == 0
+            assert start(stack, *options, *ONE_JOB).wait(SECONDS) == 0
             print(f"{out.name}: {held_out_bits(out):.3f} bits per byte")
-        for case in "steady", "changing":
+        for case, options in SHARED.items():
             store = Store(out := folder / f"{case}-{seed}")
-            kills = train_shared(stack, store, seed, case == "changing")
+            kills = train_shared(stack, store, (*options, f"--seed={seed}"), case == "changing")
             verdicts = list(takewhile(bool, map(store.verdict, count())))
             print(
                 f"{out.name}: {held_out_bits(out):.3f} bits per byte; {len(verdicts)} rounds of "
