@@ -69,7 +69,7 @@ class SharedRounds(JobRounds):
         self.expects_block = False
         self._check_entry(sampler)
         self._can_continue &= not self._learner.set_objects(state)
-        self._enter(sampler, defers_saves=bool(state))
+        self._enter(sampler, is_block=True, defers_saves=bool(state))
         self._block = sampler
         try:
             yield
@@ -146,10 +146,11 @@ class SharedRounds(JobRounds):
         if self.active:
             raise UsageError("another loop over this SharedRun's batches is open: end it first")
 
-    def _enter(self, sampler: Sampler, defers_saves: bool = False) -> None:
+    def _enter(self, sampler: Sampler, is_block: bool = False, defers_saves: bool = False) -> None:
         run, self._batch_size = self._run, sampler.global_batch
         monitor = StopMonitor(self._comm)  # first, for a request to stop while it joins
-        if hasattr(self, "_monitor"):
+        # Without the block, a program may train on once a request has ended its loop.
+        if hasattr(self, "_monitor") and (is_block or self._monitor.outcome is None):
             monitor.inherit(self._monitor)
         self._monitor: StopMonitor = monitor
         self._is_finishing = False

@@ -536,7 +536,7 @@ def test_an_epoch_loop_continues(comm, shared_path, blocks):
 
 
 @pytest.mark.parametrize("block", [False, True])
-def test_a_request_to_stop_lasts_through_later_epochs(comm, shared_path, block):
+def test_a_request_to_stop_ends_the_next_loop_and_all_later_blocks(comm, shared_path, block):
     job, lengths = Job(comm, shared_path, 1000), []
     for epoch in range(3):
         with job.join() if block else contextlib.nullcontext():
@@ -544,7 +544,7 @@ def test_a_request_to_stop_lasts_through_later_epochs(comm, shared_path, block):
             if epoch == 0 and comm.rank == comm.size - 1:
                 signal.raise_signal(signal.SIGUSR1)
             steps.close()
-    assert lengths == [2, 0, 0]
+    assert lengths == [2, 0, 0 if block else 2]
 
 
 def test_the_workers_of_an_epoch_end_with_it(alone, tmp_path, request):
