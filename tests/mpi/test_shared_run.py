@@ -351,7 +351,7 @@ def test_a_full_disk_loses_no_finished_round(alone, tmp_path, monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(SaveFailed, match="no space left"):
         patch.setattr("mpitrain.checkpoint.storage.files.sync", no_space)
         list(steps)
-    assert not list(tmp_path.glob("b/work/*partial*"))
+    assert not list(tmp_path.rglob("*partial*"))
     later = Job(alone, tmp_path / "b", method=DILOCO)
     next(later.run.batches(later.sampler, later.loader))
     assert later.run.round == 4 and torch.equal(flat(later.model), flat(whole.model))
