@@ -88,7 +88,7 @@ site-test: $(INSTALLED)  ## the multi-rank tests with Debian's MPI, as a cluster
 	@PYTHON=$(BIN)/python tests/site_mpi.sh $(MPI) $(ARGS)
 
 test-stand-in:  ## the GPU tests without a GPU: torch for CUDA (6 GB) on a simulated driver and NCCL
-	@tests/cuda/stand_in/run.sh
+	@tests/gpu/cuda/stand_in/run.sh
 
 torture: $(INSTALLED)  ## checkpoints under faults, a hundred kills, late ranks: an hour
 	@$(BIN)/python tests/run.py torture -- $(ARGS)

@@ -1,7 +1,8 @@
 """Chooses what plain `pytest` runs, and keeps the tests cheap.
 
-Without a path, pytest runs the quick tests that need no root: those of tests/mpi with --with-mpi,
-else those of tests/pure and tests/system. The other folders run only if they are named.
+Without a path, pytest runs the quick tests that need no root: with --with-mpi those of tests/mpi
+and tests/gpu/mpi, else those of tests/pure and tests/system. The other folders run only if they are
+named.
 """
 
 import contextlib
@@ -43,8 +44,12 @@ def pytest_sessionfinish(session, exitstatus):
 
 def pytest_ignore_collect(collection_path, config):
     """Leave out the other folders. pytest does not ask this about paths on its command line."""
-    default = ["mpi"] if config.option.with_mpi else ["pure", "system", "test_architecture.py"]
-    if collection_path.parent == TESTS and collection_path.name not in default:
+    if config.option.with_mpi:
+        default = {TESTS: ["mpi", "gpu"], TESTS / "gpu": ["mpi"]}
+    else:
+        default = {TESTS: ["pure", "system", "test_architecture.py"]}
+    folder = collection_path.parent
+    if folder in default and collection_path.name not in default[folder]:
         return True
     return None
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 ENVIRONMENTS = {"mpich": ".venv", "openmpi": ".venv-openmpi"}
-SIMULATED = "tests/cuda/stand_in/run.sh"  # Python with simulated GPUs
+SIMULATED = "tests/gpu/cuda/stand_in/run.sh"  # Python with simulated GPUs
 PYTEST = "-m pytest -o faulthandler_timeout=600"  # a long test on a busy machine takes minutes
 MAX_RANKS = 6  # at once on two cores; with more, sound ranks miss the deadlines of the tests
 
@@ -43,7 +43,7 @@ COMMANDS = {
     "mpirun": Command(1200, 2, "mpirun -n 2 python -m pytest --with-mpi"),
     "pure": Command(3000, 1, f"python {PYTEST} tests/pure tests/test_architecture.py"),
     "system": Command(3000, 2, f"python {PYTEST} tests/system"),
-    **{str(n): on_ranks(n, "tests/mpi") for n in range(1, 9)},
+    **{str(n): on_ranks(n, "tests/mpi tests/gpu/mpi") for n in range(1, 9)},
     **{f"torch-{n}": on_ranks(n, "tests/torch") for n in (3, 4)},
     "meshes": on_ranks(8, "tests/mpi/test_fsdp_meshes.py"),
     "cluster": Command(900, 4, f"python {PYTEST} tests/cluster"),
@@ -51,10 +51,10 @@ COMMANDS = {
     "slurm": Command(3000, MAX_RANKS - 1, f"python {PYTEST} tests/slurm"),
     "rdma": Command(5400, 2, "python -m pytest tests/rdma -o faulthandler_timeout=0"),
     "torture": Command(7200, 4, "python -m pytest tests/torture -o faulthandler_timeout=0"),
-    "cuda": on_ranks(2, "tests/cuda"),
-    **{f"gpu-{n}": on_ranks(n, "tests/cuda", SIMULATED) for n in (2, 3)},
-    "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/simulated_gpu"),
-    "triton": Command(600, 1, f"{SIMULATED} {PYTEST} tests/fused"),
+    "cuda": on_ranks(2, "tests/gpu/cuda"),
+    **{f"gpu-{n}": on_ranks(n, "tests/gpu/cuda", SIMULATED) for n in (2, 3)},
+    "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/gpu/simulated"),
+    "triton": Command(600, 1, f"{SIMULATED} {PYTEST} tests/gpu/fused"),
     **{f"site-{mpi}": Command(3000, 3, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
     "intel": Command(900, 3, "tests/intel_mpi.sh"),
     "apptainer": Command(900, 2, f"python {PYTEST} tests/container"),

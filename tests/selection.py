@@ -18,7 +18,7 @@ import pytest
 CI_SUITES = [suite for stage in plans.TEST + plans.CI for suite in stage.suites]
 QUICK = {  # what conftest.py selects for the commands without a path
     "pytest": ("tests/pure", "tests/system", "tests/test_architecture.py"),
-    "mpirun": ("tests/mpi",),
+    "mpirun": ("tests/mpi", "tests/gpu/mpi"),
 }
 TRANSPORT = re.compile(r"by_(gates|pointers|mapping|nccl)|through_host_memory")
 

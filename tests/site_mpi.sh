@@ -51,6 +51,6 @@ failed=0
 [[ ${ranks[*]} ]] || ranks=(2 3)
 for size in "${ranks[@]}"; do
     OMP_NUM_THREADS=1 "$python" -m mpitrain launch -n "$size" --no-tag-output -m pytest -q \
-        --color=no --with-mpi tests/mpi "$@" || failed=1
+        --color=no --with-mpi tests/mpi tests/gpu/mpi "$@" || failed=1
 done
 exit "$failed"

@@ -1,4 +1,4 @@
-"""`doctor --train` names planted faults. tests/slurm and tests/simulated_gpu have sound jobs."""
+"""`doctor --train` names planted faults. tests/slurm and tests/gpu/simulated have sound jobs."""
 
 import json
 import re

@@ -2,7 +2,7 @@
 
 A Device copies, and says when a copy has ended; what is copied, and when, is `crossing`'s concern.
 `TorchDevice` does it through torch, for NVIDIA GPUs (and, the same calls, for ROCm and XPU).
-None of it was ever run on a GPU: see README. tests/fake_device.py is another Device.
+None of it was ever run on a GPU: see README. tests/gpu/support/fake_device.py is another Device.
 
     current stream   ... producer |record                               |order  consumer ...
     inward stream                 `--> copy  copy  copy

@@ -1,7 +1,7 @@
 """Folds for devices: torch's and, run on the CPU, the kernels' arithmetic against numpy's bits.
 
 Where there is an nvcc the kernels must compile, load without a driver, and fail without a GPU. That
-they are right on a GPU is not shown here: see tests/cuda.
+they are right on a GPU is not shown here: see tests/gpu/cuda.
 """
 
 import ctypes

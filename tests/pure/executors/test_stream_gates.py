@@ -1,6 +1,6 @@
 """Gates in streams, on a device whose copies end when the test says so; no MPI, no device.
 
-What CUDA does with them is asked by tests/cuda/test_gates.py.
+What CUDA does with them is asked by tests/gpu/cuda/test_gates.py.
 """
 
 import ctypes

@@ -35,7 +35,7 @@ def test_every_suite_has_a_command_and_markers_that_tests_have():
         (Case("tests/new/test_a.py::test", {"rare"}), True),
         (Case("tests/mpi/test_a.py::test", {"many_ranks"}, min_size=3), True),
         (Case("tests/mpi/test_a.py::test", {"many_ranks"}, min_size=4), False),
-        (Case("tests/cuda/test_a.py::test[by_gates]", set()), False),
+        (Case("tests/gpu/cuda/test_a.py::test[by_gates]", set()), False),
     ],
 )
 def test_a_test_that_ci_does_not_run_is_found(case, is_run):

@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 import torch
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = ROOT / "jobs" / "examples"
 BACKENDS = {  # of torch.distributed. The programs that do not start MPI come first.
     "ddp_loop": "nccl",

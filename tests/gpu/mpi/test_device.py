@@ -1,4 +1,4 @@
-"""Verbs on device memory, on a device that is none: see tests/fake_device.py. Not run on a GPU."""
+"""Verbs on device memory, on a device that is none: see fake_device.py. Not run on a GPU."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""Training on a device: what tests/mpi asks of a fake device, and tests/cuda of a GPU.
+"""Training on a device: what tests/gpu/mpi asks of a fake device, and tests/gpu/cuda of a GPU.
 
 `device` is where it runs, as in device_verbs. The oracle is one process with the batch of all
 ranks, in host memory, by torch alone.

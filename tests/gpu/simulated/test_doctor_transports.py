@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-STARTUP = Path(__file__).parents[1] / "support" / "startup" / "sitecustomize.py"
+STARTUP = Path(__file__).parents[2] / "support" / "startup" / "sitecustomize.py"
 # Only the trials' ranks need kernels; importing torch would slow the launchers down.
 SITECUSTOMIZE = """
 import sys

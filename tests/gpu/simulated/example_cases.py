@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 # Last, so that they add only what this environment lacks.
 sys.path += map(str, ROOT.glob(".venv/recipes/lib/python*/site-packages"))
 sys.path += map(str, ROOT.glob(".venv/lib/python*/site-packages"))

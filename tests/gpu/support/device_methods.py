@@ -1,4 +1,4 @@
-"""Every compressor and synchronizer on a device: a fake one in tests/mpi, a GPU in tests/cuda.
+"""Every compressor and synchronizer on a device: a fake one in ../mpi, a GPU in ../cuda.
 
 `device` is as in device_verbs. The oracle is the same run on the CPU, which the tests of each
 method compare with plain torch.

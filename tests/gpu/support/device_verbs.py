@@ -1,4 +1,4 @@
-"""Verbs on device memory: what tests/mpi asks of a fake device, and tests/cuda of a GPU.
+"""Verbs on device memory: what tests/gpu/mpi asks of a fake device, and tests/gpu/cuda of a GPU.
 
 `device` is where they run: on(tensor) -> a copy there, read(tensor) -> a copy in host memory,
 later(x, value): x gets the value on the current stream, and not at once; now(x) -> a copy of what

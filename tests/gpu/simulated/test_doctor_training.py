@@ -8,7 +8,7 @@ from pathlib import Path
 
 from mpitrain.cli.doctor.training import CHECKS
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parents[2]
 
 
 def test_every_loop_and_method_matches_plain_torch(tmp_path):

@@ -59,7 +59,7 @@ def reproducible_runs_use_mpi():
 
 
 def tuned_transports_are_off_beside_nccl():
-    table = json.loads((Path(__file__).parents[1] / "pure/released/table.json").read_text())
+    table = json.loads((Path(__file__).parents[2] / "pure/released/table.json").read_text())
     table |= {"aware": ["intra"], "aware_with": mpi_setup(), "mapped": True, "gates": True}
     (path := FOLDER / f"table.{RANK}").write_text(json.dumps(table))
     with mock.patch.dict(os.environ, MPITRAIN_TABLE=str(path)):

@@ -503,7 +503,7 @@ def hsdp_methods_resume_and_match_gloo():
 
 
 def tensor_and_pipeline_parallelism_match_one_process():
-    sys.path.append(str(Path(__file__).parents[1] / "support"))
+    sys.path.append(str(Path(__file__).parents[2] / "support"))
     from parallel_model import OUTER, Run
 
     mesh = dist.init_device_mesh("cuda", (2, 1, 2), mesh_dim_names=("replicate", "shard", "inner"))

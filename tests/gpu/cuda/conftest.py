@@ -23,7 +23,7 @@ SLOW = 50_000_000  # clock cycles: some 30 ms, longer than the call that must wa
 
 
 class Gpu:
-    """This rank's GPU, as tests/device_verbs.py and tests/device_training.py ask for it."""
+    """This rank's GPU, as device_verbs.py and device_training.py in ../support ask for it."""
 
     def __init__(self, where):
         self.where = where

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# tests/cuda, then figures, where there are a GPU and a torch for it, but no package registry.
+# tests/gpu/cuda, then figures, where there are a GPU and a torch for it, but no package registry.
 #
 #   elsewhere:   pip download --dest wheels --only-binary :all: --python-version 3.12 \
 #                    mpich mpi4py numpy h5py pytest pytest-mpi     # or openmpi libucx-cu13
-#   there:       tests/cuda/on_gpu.sh wheels [RANKS] [pytest options]
+#   there:       tests/gpu/cuda/on_gpu.sh wheels [RANKS] [pytest options]
 #
 # It makes .venv-gpu, which takes torch from the python3 that has it. Never run where there is a GPU.
 set -euo pipefail
 wheels=$(realpath "${1:?give the folder that holds the wheels}")
 ranks=${2:-2}
 shift $(($# > 1 ? 2 : 1))
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 
 python3 -c 'import torch; print("torch", torch.__version__, "sees", torch.cuda.device_count(), "GPUs")'
 python3 -m venv .venv-gpu
@@ -25,7 +25,7 @@ export MPITRAIN_TABLE=$PWD/.venv-gpu/table.json   # which ways the trials have f
 .venv-gpu/bin/python -m mpitrain tune --output "$MPITRAIN_TABLE" --pairs 6 --sizes 4K,1M \
     --collectives all_reduce
 .venv-gpu/bin/python -m mpitrain launch -n "$ranks" --no-tag-output \
-    -m pytest -q --with-mpi tests/cuda "$@"
+    -m pytest -q --with-mpi tests/gpu/cuda "$@"
 
 bench() {  # bench WHAT OPTIONS...: on the ranks' GPUs
     .venv-gpu/bin/python -m mpitrain bench "$1" -n "$ranks" --device gpu "${@:2}"

@@ -1,4 +1,4 @@
-"""torch.distributed with device tensors: tests/mpi runs this on a fake device, tests/cuda on a GPU.
+"""torch.distributed with device tensors: ../mpi runs this on a fake device, ../cuda on a GPU.
 
 `device` is as in device_verbs. The oracles are closed formulas.
 """

@@ -2,10 +2,10 @@
 # Run programs as on a GPU where there is none: torch for CUDA, on the stand-in of runtime.cpp.
 # NCCL is simulated too, by nccl.cpp. STAND_IN_DEVICES sets the number of GPUs; the default is 4.
 #
-#   tests/cuda/stand_in/run.sh                      tests/cuda and tests/simulated_gpu
-#   tests/cuda/stand_in/run.sh --packages           only install them; mpitrain is left alone
-#   tests/cuda/stand_in/run.sh COMMAND ...          python's own arguments; for example
-#   tests/cuda/stand_in/run.sh -m mpitrain launch -n 2 -m stand_in.kernels jobs/train_text.py
+#   tests/gpu/cuda/stand_in/run.sh                      tests/gpu/cuda and tests/gpu/simulated
+#   tests/gpu/cuda/stand_in/run.sh --packages           only install them; mpitrain is left alone
+#   tests/gpu/cuda/stand_in/run.sh COMMAND ...          python's own arguments; for example
+#   tests/gpu/cuda/stand_in/run.sh -m mpitrain launch -n 2 -m stand_in.kernels jobs/train_text.py
 #
 # The simulated NCCL has no network and no asynchronous errors. The host runs ahead of all kernels
 # but random and sparse ones, and streams stall for up to 100 ms; `STAND_IN_SEED` selects the
@@ -13,7 +13,7 @@
 #
 # The first use makes .venv-cuda, some 6 GB, and the stand-in itself, which takes a C++ compiler.
 set -euo pipefail
-cd "$(dirname "$0")/../../.."
+cd "$(dirname "$0")/../../../.."
 environment=$PWD/.venv-cuda
 python=$environment/bin/python
 built=$environment/stand-in
@@ -21,7 +21,7 @@ torch=2.14.1  # the newest that was tried; what constraints.txt names may be a b
 packages=("torch==$torch" setuptools numpy mpi4py mpich h5py pytest pytest-mpi
     lightning transformers accelerate)
 pip=("$python" -m pip --disable-pip-version-check --quiet)
-sources=tests/cuda/stand_in
+sources=tests/gpu/cuda/stand_in
 
 # build LIBRARY ARGUMENT ...: the rename keeps the old file intact for running processes.
 build() {
@@ -64,7 +64,7 @@ exec 9>&-
 
 unset PYTHONDONTWRITEBYTECODE  # pip compiled nothing, so each rank would compile torch again
 export CUDA_STAND_IN=1 OMP_NUM_THREADS=1 PATH=$environment/bin:$PATH
-export PYTHONPATH=$PWD:$PWD/tests/cuda LD_LIBRARY_PATH=$built
+export PYTHONPATH=$PWD:$PWD/tests/gpu/cuda LD_LIBRARY_PATH=$built
 export MPITRAIN_TRITON=${MPITRAIN_TRITON:-0}  # the simulated GPUs run no machine code
 export LD_PRELOAD=$built/libcudart.so:$built/libnccl.so.2
 exec "$python" "$@"

@@ -11,7 +11,7 @@ import numpy
 import pytest
 
 PROGRAM = Path(__file__).with_name("backend_cases.py")
-TRAIN_TEXT = Path(__file__).parents[2] / "jobs" / "train_text.py"
+TRAIN_TEXT = Path(__file__).parents[3] / "jobs" / "train_text.py"
 CASES = [
     "unusable_setups_are_refused_on_all_ranks",
     "reproducible_runs_use_mpi",
