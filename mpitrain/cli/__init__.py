@@ -9,22 +9,25 @@ from mpitrain.utils import textfile
 
 # command: the module whose main(arguments) -> exit code does it, and what it does
 COMMANDS = {
-    "advise": ("advise.main", "recommend a schedule, compressor or synchronizer for a network"),
-    "bench": ("bench.main", "benchmark collectives, training steps and checkpoints"),
-    "ckpt": ("inspect", "inspect, clean up, convert and export checkpoints"),
-    "compare": ("compare.main", "train with several methods; compare loss, bytes and time"),
-    "doctor": ("doctor.main", "check the installation and suggest fixes"),
-    "jobs": ("launcher.jobs", "show the status of a run's ranks; ask it to stop or save"),
-    "trace": ("reports.merge", "merge the traces of all ranks into one timeline"),
-    "report": ("reports.report", "summarize a run from its metrics and trace"),
-    "tune": ("tuning.main", "measure this machine to tune algorithm='auto'"),
-    "prove": ("describe.prove", "verify the collective algorithms symbolically"),
-    "draw": ("describe.draw", "draw a collective algorithm, round by round"),
-    "simulate": ("describe.simulate", "predict the time of collectives or of a training step"),
-    "submit": ("submit.main", "render a batch script for a site, and submit it"),
-    "preflight": ("preflight.main", "find slow nodes in a job"),
     "launch": ("launcher.main", "run a program on n ranks with this environment's MPI"),
+    "submit": ("submit.main", "render a batch script for a site, and submit it"),
+    "jobs": ("launcher.jobs", "show the status of a run's ranks; ask it to stop or save"),
+    "report": ("reports.report", "summarize a run from its metrics and trace"),
+    "trace": ("reports.merge", "merge the traces of all ranks into one timeline"),
+    "ckpt": ("inspect", "inspect, clean up, convert and export checkpoints"),
+    "doctor": ("doctor.main", "check the installation and suggest fixes"),
+    "preflight": ("preflight.main", "find slow nodes in a job"),
+    "advise": ("advise.main", "recommend a schedule, compressor or synchronizer for a network"),
+    "compare": ("compare.main", "train with several methods; compare loss, bytes and time"),
+    "bench": ("bench.main", "benchmark collectives, training steps and checkpoints"),
+    "tune": ("tuning.main", "measure this machine to tune algorithm='auto'"),
+    "simulate": ("describe.simulate", "predict the time of collectives or of a training step"),
+    "draw": ("describe.draw", "draw a collective algorithm, round by round"),
+    "prove": ("describe.prove", "verify the collective algorithms symbolically"),
 }
+# the first command of each group in the help, and the group's heading
+HEADINGS = {"launch": "Start a run", "jobs": "Inspect a run", "doctor": "Check a machine",
+            "advise": "Make training faster", "simulate": "Study the algorithms"}
 
 
 def main(argv=None):
@@ -53,5 +56,6 @@ def main(argv=None):
 
 
 def _usage():
-    rows = [f"  {name:<10} {what}" for name, (_, what) in COMMANDS.items()]
+    rows = [(f"\n{HEADINGS[name]}:\n" if name in HEADINGS else "") + f"  {name:<10} {what}"
+            for name, (_, what) in COMMANDS.items()]
     return "\n".join(["usage: mpitrain COMMAND ...   (mpitrain COMMAND -h for details)", *rows])
