@@ -212,7 +212,7 @@ def convert(argv):
     parser.add_argument("--world", type=_positive, metavar="N", help="number of ranks (default: "
                                                                      "unchanged)")
     parser.add_argument("--mode", choices=("shared", "sharded"), default="shared",
-                        help="one shared file (default), or a directory of shards")
+                        help="one shared file, or a directory of shards (default: shared)")
     arguments = parser.parse_args(argv)
     from mpitrain.checkpoint.reading import convert as conversion
 

@@ -26,18 +26,20 @@ ALL = "all"
 DESCRIPTION = "Predict which schedule, compressor or synchronizer makes a training step faster."
 HELP = {
     "--profile": "layer times: the folder of a traced run, a CSV file from mpitrain simulate "
-    f"measure, or one of {', '.join(profiles.names())} (%(default)s)",
+    f"measure, or one of {', '.join(profiles.names())}",
     "--links": "bandwidth and latency between nodes, such as '10 Gbit/s, 50 us'",
-    "--machine": f"instead of --links: a mpitrain tune table, {', '.join(links.MACHINES)} (10gbe)",
-    "--ranks": "4, or 2..4096 for powers of two (%(default)s)",
-    "--per-node": "ranks per node (%(default)s)",
-    "--cores": "CPU cores per node for copying, encoding and TCP while GPUs compute (unlimited)",
+    "--machine": f"instead of --links: a mpitrain tune table, {', '.join(links.MACHINES)} "
+    "(default: 10gbe)",
+    "--ranks": "number of ranks: 4, or 2..4096 for powers of two",
+    "--per-node": "ranks per node",
+    "--cores": "CPU cores per node for copying, encoding and TCP while GPUs compute "
+    "(default: unlimited)",
     "--slow": "make one rank a straggler that computes this many times as long; times are then "
     "for as many batches as there are ranks",
     "--methods": "all, or a list such as 'int8,local_sgd(every=16)+int8' "
-    f"({METHODS}; with --slow also {STRAGGLER_METHODS[1:]})",
+    f"(default: {METHODS}; with --slow also {STRAGGLER_METHODS[1:]})",
     "--encode GB/S": "encoding speed of a core: `here` to measure it, or the column `all` of "
-    "mpitrain bench codes --methods bf16, which scales all methods (reference machine)",
+    "mpitrain bench codes --methods bf16, which scales all methods (default: reference machine)",
 }
 
 

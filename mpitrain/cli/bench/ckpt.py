@@ -41,10 +41,10 @@ def check(argv):
     """Return the options of `mpitrain bench ckpt ...`; raises UsageError. Local."""
     parser = BenchParser("ckpt", "Time saving and loading a checkpoint against raw file access.")
     add = parser.add_argument
-    add("-n", "--ranks", help="ranks to start, outside a job; default 2")
-    add("--mib", type=int, default=1024, help="state in MiB (%(default)s)")
-    add("--tensors", type=int, default=96, help="number of tensors (%(default)s)")
-    add("--rounds", type=int, default=7, help="repetitions (%(default)s)")
+    add("-n", "--ranks", help="ranks to start, outside a job (default: 2)")
+    add("--mib", type=int, default=1024, help="state in MiB")
+    add("--tensors", type=int, default=96, help="number of tensors")
+    add("--rounds", type=int, default=7, help="repetitions")
     add("--peers", default="", help="dcp (torch.distributed.checkpoint over gloo), torch_save")
     add("--directory", default="bench-ckpt.tmp", help="a new directory on the file system to time; "
         "it is removed afterwards")

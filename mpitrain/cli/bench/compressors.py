@@ -26,8 +26,8 @@ messages, and decode. `all` covers everything that one of {RANKS} ranks computes
 
 def check(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("mpitrain bench codes", description=DESCRIPTION)
-    parser.add_argument("--methods", default=",".join(TABLE), help="default: %(default)s")
-    parser.add_argument("--sizes", default="32M", help="bytes of the values, default %(default)s")
+    parser.add_argument("--methods", default=",".join(TABLE), help="names (default: %(default)s)")
+    parser.add_argument("--sizes", default="32M", help="bytes of values (default: %(default)s)")
     args = parser.parse_args(argv[1:])
     args.compressors = {}
     for name in method_spec.split(args.methods):

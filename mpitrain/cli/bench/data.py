@@ -39,14 +39,14 @@ sample per call, fully shuffled. Contenders take turns, with the same workers; t
 page cache. Then measure the peak memory of an epoch at 1 and 10 times the file size."""
 OPTIONS = {
     "--chunks LIST": "images per chunk, or auto for h5py's choice; one file each, and the first "
-    "for the memory; default %(default)s",
-    "--samples N": "images in a file, default %(default)s",
-    "--side N": "pixels, default %(default)s",
-    "--batch-size N": "default %(default)s",
-    "--samples-per-chunk N": "the argument of Sampler, default %(default)s",
-    "--workers N": "default %(default)s",
-    "--rounds N": "default %(default)s",
-    "--directory PATH": "where to keep the files meanwhile (1.2 GB), default the temporary one",
+    "for the memory",
+    "--samples N": "images in a file",
+    "--side N": "side of an image, in pixels",
+    "--batch-size N": "images in a batch",
+    "--samples-per-chunk N": "the argument of Sampler",
+    "--workers N": "the DataLoader's workers",
+    "--rounds N": "repetitions",
+    "--directory PATH": "where to keep the files, 1.2 GB (default: the temporary folder)",
 }
 
 

@@ -31,7 +31,7 @@ def check(argv: list[str]) -> Namespace:
         "finetune", "Time the fine-tune of a Hugging Face language model to a held-out loss."
     )
     add = parser.add_option
-    parser.add_argument("-n", "--ranks", help="ranks to start, outside a job; default 2")
+    parser.add_argument("-n", "--ranks", help="ranks to start, outside a job (default: 2)")
     add(
         "--contenders",
         CONTENDERS,
@@ -40,8 +40,8 @@ def check(argv: list[str]) -> Namespace:
         "optimizer:METHOD is DistributedOptimizer; with none, the ranks do not communicate",
     )
     add("--model", "distilbert/distilgpt2", "name or folder of a causal language model")
-    add("--data", "", "a text or JSON Lines file; by default Python's language reference")
-    add("--encoding", "", "of a file that is not UTF-8, such as cp1252")
+    add("--data", "", "a text or JSON Lines file (default: Python's language reference)")
+    add("--encoding", "", "encoding of a file that is not UTF-8, such as cp1252")
     add("--target", 3.52, "held-out loss at which a run ends, in nats per token; 0 for none")
     add("--steps", 24, "steps after which a run ends without reaching the target")
     add("--batch", 2, "sequences per rank and step")
@@ -52,7 +52,7 @@ def check(argv: list[str]) -> Namespace:
     add("--held-out", 12, "sequences to evaluate, which are not trained on")
     add("--eval-from", 11, "first step after which to evaluate")
     add("--eval-every", 1, "steps between evaluations")
-    add("--seed", 1, "of the data order and dropout")
+    add("--seed", 1, "seed for the data order and dropout")
     add("--json", "", "file for the results, rewritten after each contender")
     parser.add_argument(
         "--interleave",

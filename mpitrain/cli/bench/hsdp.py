@@ -22,13 +22,13 @@ WARM_UP = 10  # steps, which include a compressor's own timing probe
 DESCRIPTION = """Train a perceptron with FSDP2 and SGD on the CPU: as plain HSDP over gloo
 and over mpitrain, with each method, and without any exchange between replicas. They take turns."""
 OPTIONS = {
-    "--methods LIST": "default %(default)s",
-    "--shards N": "ranks per replica, default %(default)s",
-    "--layers N": "each is a unit of FSDP2, default %(default)s",
-    "--width N": "default %(default)s",
-    "--batch N": "per rank, default %(default)s",
-    "--steps N": "per turn, rounded up to whole rounds of local steps; default %(default)s",
-    "--rounds N": "turns of each, default %(default)s",
+    "--methods LIST": "compressors and synchronizers to time",
+    "--shards N": "ranks per replica",
+    "--layers N": "layers of the model; each is a unit of FSDP2",
+    "--width N": "width of the model",
+    "--batch N": "batch size per rank",
+    "--steps N": "steps per turn, rounded up to whole rounds of local steps",
+    "--rounds N": "turns of each method",
     "--memory": "measure peak memory instead of time and bytes",
 }
 SIZES = {"shards": 2, "layers": 12, "width": 1024, "batch": 1, "steps": 5, "rounds": 5}

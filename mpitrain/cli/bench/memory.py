@@ -35,10 +35,10 @@ make 4. The columns are a new run, its save, and a run that resumes from it, on 
 Freed tensors return to the system at once, so gaps in the heap are not counted."""
 OPTIONS = {
     "--methods LIST": "alone (no communication), ddp (over gloo), a schedule, or a method such as "
-    "dense or diloco(every=2)+int8; default %(default)s",
-    "--layers N": "default %(default)s",
-    "--width N": "default %(default)s",
-    "--steps N": "of each run, default %(default)s",
+    "dense or diloco(every=2)+int8",
+    "--layers N": "layers of the model",
+    "--width N": "width of the model",
+    "--steps N": "steps of each run",
     "--directory PATH": "where to keep a checkpoint meanwhile; all ranks must see it",
     "--no-resume": "measure only the new run",
 }

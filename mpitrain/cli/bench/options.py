@@ -18,7 +18,7 @@ def parse(argv):
     """Return the options of `mpitrain bench BENCHMARK ...`."""
     parser = BenchParser("BENCHMARK")
     add = parser.add_argument
-    add("-n", "--ranks", help="ranks to start, outside a job; default 2")
+    add("-n", "--ranks", help="ranks to start, outside a job (default: 2)")
     add("--sizes", default="8..64M", help="bytes of the whole buffer: 8..64M, with :2 after it "
         "for steps of 2 instead of 4; or a list: 1K,64K,4M")
     add("--dtype", default="float32", help=", ".join(DTYPES))

@@ -40,18 +40,18 @@ def check(argv: list[str]) -> Namespace:
         "jobs/train_text.py.",
     )
     add = parser.add_option
-    parser.add_argument("-n", "--ranks", type=int, default=2, help="ranks of each job (2)")
+    parser.add_argument("-n", "--ranks", type=int, default=2, help="ranks of each job")
     add(
         "--contenders",
         ",".join(CONTENDERS),
         "mpitrain restarts from snapshots; standby is the same with --standby; torchrun runs DDP "
         "over gloo with torch.distributed.checkpoint",
     )
-    add("--kills", 7, "of each contender; 0 to time only snapshots")
+    add("--kills", 7, "kills of each contender; 0 to time only snapshots")
     add("--every", 10, "steps between saves")
-    add("--width", 128, "of the example's model in the jobs that are killed, a multiple of 8")
-    add("--seed", 1, "of the steps and ranks that are killed")
-    add("--pairs", 100, "of blocks with and without a snapshot; 0 to time only restarts")
+    add("--width", 128, "width of the model in the jobs that are killed, a multiple of 8")
+    add("--seed", 1, "seed for the steps and ranks that are killed")
+    add("--pairs", 100, "pairs of blocks with and without a snapshot; 0 to time only restarts")
     add("--block", 2, "steps in a block, which must outlast all work of a snapshot")
     add("--dir", "/dev/shm", "storage for the snapshots and for torch's checkpoints")
     add("--json", "", "file for all samples")

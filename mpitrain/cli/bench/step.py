@@ -34,31 +34,31 @@ def check(argv):
     """Return the options of `mpitrain bench step ...`; raises UsageError. Local."""
     parser = BenchParser("step", "Time a training step with each schedule, and with DDP.")
     add = parser.add_argument
-    add("-n", "--ranks", help="ranks to start, outside a job; default 2")
+    add("-n", "--ranks", help="ranks to start, outside a job (default: 2)")
     add("--model", default="gpt", help="gpt (34 M parameters), gpt_small (3.7 M), resnet50 "
         "(25.6 M, 64x64), resnet50_32 (32x32), mlp (12.6 M), or replay:PROFILE, whose layers sleep "
-        f"for the times in a file or of {', '.join(profiles.names())} (%(default)s)")
+        f"for the times in a file or of {', '.join(profiles.names())}")
     add("--schedule", default="auto,wait_free,at_end", help="all, or names: "
-        f"auto,{','.join(SCHEDULES)} (%(default)s)")
-    add("--optimizer", default="sgd", help="sgd, or adamw, which is fused (%(default)s)")
-    add("--bucket-bytes", default="auto", help="mpitrain's bucket size (%(default)s)")
+        f"auto,{','.join(SCHEDULES)}")
+    add("--optimizer", default="sgd", help="sgd, or adamw, which is fused")
+    add("--bucket-bytes", default="auto", help="mpitrain's bucket size")
     add("--peers", default="ddp", help="ddp, ddp:SIZE for buckets of SIZE instead of 25M, ddp:best "
         "for the fastest size, ddp_fp16 for its hook that casts to 16 bits, ddp_int8 for "
         "mpitrain's int8 hook, all over gloo; ddp_nccl for DDP over NCCL, with --device gpu; "
         "ddp_mpitrain for DDP over mpitrain; horovod if it is installed; horovod_mpitrain for "
         "mpitrain.horovod; mpi (one all-reduce of "
-        "the library after backward); more between commas (%(default)s)")
+        "the library after backward); more between commas")
     add("--methods", default="", help="compressors and synchronizers to add: "
         "'int8,local_sgd(every=8)'; make --steps a multiple of their period; their warm-up "
         "is shortened and not timed")
-    add("--rounds", type=int, default=30, help="repetitions (%(default)s)")
+    add("--rounds", type=int, default=30, help="repetitions")
     add("--steps", type=int, default=4, help="steps per repetition; with 1, dear has no next "
-        "forward to overlap with (%(default)s)")
+        "forward to overlap with")
     add("--pauses", default="", help="random stragglers: 0.2:50 delays each rank by 50 ms in a "
         "fifth of its steps; use many --steps")
     add("--slow", type=float, default=1.0, help="slow the last rank of a replay by this factor; a "
         "step is then one batch per rank, on any rank")
-    add("--device", default="cpu", help="cpu or gpu (%(default)s)")
+    add("--device", default="cpu", help="cpu or gpu")
     add("--overhead", action="store_true", help="measure mpitrain's CPU overhead instead, with "
         "collectives that do nothing")
     return _checked(parser.parse(argv))

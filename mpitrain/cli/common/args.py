@@ -16,6 +16,14 @@ class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         raise UsageError(message)
 
+    def add_argument(self, *flags: Any, **options: Any) -> argparse.Action:
+        """Add an argument, and its default to its help unless that speaks of one."""
+        action = super().add_argument(*flags, **options)
+        has_default = action.nargs != 0 and action.default not in (None, "", [])
+        if has_default and action.help and "default" not in action.help:
+            action.help += " (default: %(default)s)"
+        return action
+
     def parse(self, argv: Sequence[str]) -> argparse.Namespace:
         """Parse `argv`. The error for an unknown option names the nearest known one."""
         options, unknown = self.parse_known_args(argv)
@@ -33,8 +41,7 @@ class BenchParser(Parser):
         self.add_argument("benchmark")
 
     def add_option(self, flag: str, default: Any, text: str) -> None:
-        shown = " (%(default)s)" if default != "" else ""
-        self.add_argument(flag, default=default, type=type(default), help=text + shown)
+        self.add_argument(flag, default=default, type=type(default), help=text)
 
 
 def add_options(parser: argparse.ArgumentParser, helps: Mapping[str, str], **defaults: Any) -> None:

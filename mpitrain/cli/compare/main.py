@@ -31,26 +31,26 @@ from mpitrain.errors import UsageError
 
 DESCRIPTION = "Train a small model with each method; compare loss, worth, bytes sent and time."
 HELP = {
-    "--task": "text: next-byte prediction on Python's language reference (default); digits: "
-    "scikit-learn's handwritten digits, faster",
+    "--task": "text: next-byte prediction on Python's language reference; digits: "
+    "scikit-learn's handwritten digits, faster (default: %(default)s)",
     "--methods": "a list such as 'int8,local_sgd(every=16)+int8,sgd(lr=0.3)+top_k'; each joins a "
-    f"compressor, a synchronizer and an optimizer ({', '.join(optimizers.TABLE)}); "
-    "default: %(default)s",
+    f"compressor, a synchronizer and an optimizer ({', '.join(optimizers.TABLE)}) "
+    "(default: %(default)s)",
     "--optimizer": "for methods without one of their own, such as 'adamw(betas=(0.6,0.95))'",
-    "-n --ranks": "4, or 2..32 for powers of two; default %(default)s",
-    "--steps": "default %(default)s",
-    "--batch": "samples per rank and step; default %(default)s",
-    "--seeds": "runs of each method; default %(default)s",
-    "--rate": "peak learning rate; default: the optimizer's usual one, which for adamw is 0.004, "
-    "and 0.01 for digits",
+    "-n --ranks": "number of ranks: 4, or 2..32 for powers of two (default: %(default)s)",
+    "--steps": "steps of each run (default: %(default)s)",
+    "--batch": "samples per rank and step (default: %(default)s)",
+    "--seeds": "runs of each method (default: %(default)s)",
+    "--rate": "peak learning rate (default: the optimizer's usual one, which for adamw is 0.004, "
+    "and 0.01 for digits)",
     "--tune": "give each method its best of 1, 3 and 9 times that rate, by the first seed; up to "
     "three more are tried while the best is the highest or lowest",
-    "--width": "of the model; default %(default)s, which is 0.1 M parameters for text",
-    "--context": "bytes per text sample; default %(default)s",
+    "--width": "width of the model (default: %(default)s, which is 0.1 M parameters for text)",
+    "--context": "bytes per text sample (default: %(default)s)",
     "--links LINK": "predict the time on a network such as '10 Gbit/s, 50 us'; may be repeated",
-    "--profile": "with --links: use the layer times of this model (see mpitrain advise); default: "
-    "time the trained model on this machine",
-    "--per-node": "with --links: ranks per node; default %(default)s",
+    "--profile": "with --links: use the layer times of this model (see mpitrain advise) (default: "
+    "time the trained model on this machine)",
+    "--per-node": "with --links: ranks per node (default: %(default)s)",
     "--slow": "make one rank a straggler whose steps take this many times as long",
     "--as-good": "with --links: also report the time to reach the loss of the first method",
     "--seconds LINK=S,S,...": "each method's measured step time on a link; implies --as-good",

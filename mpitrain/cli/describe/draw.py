@@ -9,7 +9,7 @@ from mpitrain.errors import UsageError
 def main(argv):
     """Print the drawings; return the exit code."""
     parser = options.parser("draw", "Draw what each rank's chunks hold after each round.")
-    parser.add_argument("-n", "--ranks", type=options.count, default=4, help="default 4")
+    parser.add_argument("-n", "--ranks", type=options.count, default=4, help="number of ranks")
     parser.add_argument("--root", type=int, default=0, help="root of broadcast and reduce")
     parser.add_argument("--docs", action="store_true", help="print a manual of all algorithms")
     chosen = parser.parse(argv)

@@ -157,7 +157,7 @@ def run(program: list[str], steps: int) -> Profiler:
 
 def main(argv: list[str]) -> int:
     parser = Parser(prog="mpitrain simulate measure", allow_abbrev=False, description=DESCRIPTION)
-    parser.add_argument("--steps", type=int, default=10, help="to measure (%(default)s)")
+    parser.add_argument("--steps", type=int, default=10, help="steps to measure")
     parser.add_argument("file", metavar="FILE", help="the profile to write, such as mine.csv")
     parser.add_argument("program", nargs="...", help="script and its arguments, or -m and a module")
     args = parser.parse(argv)

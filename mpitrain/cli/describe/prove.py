@@ -8,7 +8,7 @@ from mpitrain.collectives.prove import Refuted, prove
 def main(argv):
     """Print a line for each proof; return 1 if one fails."""
     parser = options.parser("prove", "Verify collective algorithms by running them on symbols.")
-    parser.add_argument("-n", "--ranks", default="1..16", help="4, or 2..16 (default 1..16)")
+    parser.add_argument("-n", "--ranks", default="1..16", help="number of ranks: 4, or 2..16")
     chosen = parser.parse(argv)
     failed = False
     for row in options.rows(chosen.collective, chosen.algorithm):

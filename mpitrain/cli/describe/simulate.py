@@ -23,7 +23,7 @@ def main(argv):
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.epilog = "for a whole training step:\n" + "\n".join(
         f"  mpitrain simulate {verb:<10} {what}" for verb, what in VERBS.items())
-    parser.add_argument("-n", "--ranks", type=options.count, default=4, help="default 4")
+    parser.add_argument("-n", "--ranks", type=options.count, default=4, help="number of ranks")
     parser.add_argument("--sizes", default="8..64M:64", help="bytes, as for mpitrain bench")
     parser.add_argument("--table", default="", help="use the links measured by mpitrain tune")
     chosen = parser.parse(argv)

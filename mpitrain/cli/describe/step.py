@@ -46,11 +46,11 @@ def parse(argv):
                     "time of a training step. No ranks are started.")
     add = parser.add_argument
     add("--profile", default="resnet50", help=f"{', '.join(profiles.names())}, or a CSV file: "
-        "mpitrain simulate measure writes one for your model (%(default)s)")
+        "mpitrain simulate measure writes one for your model")
     add("--machine", default="10gbe", help=f"a table written by mpitrain tune, or "
-        f"{', '.join(links.MACHINES)} (%(default)s)")
-    add("--ranks", default="2..64", help="4, or 2..4096: by powers of two (%(default)s)")
-    add("--per-node", type=int, default=1, help="ranks per node (%(default)s)")
+        f"{', '.join(links.MACHINES)} (default: %(default)s)")
+    add("--ranks", default="2..64", help="number of ranks: 4, or 2..4096 for powers of two")
+    add("--per-node", type=int, default=1, help="ranks per node")
     add("--schedule", default="all", help=f"all, or names: {','.join(TABLE)}")
     add("--algorithm", default="auto", help="auto, or the collective algorithm to use")
     add("--bucket-bytes", default="auto", help="maximum size of a bucket; auto: the best bucket "

@@ -25,14 +25,14 @@ def main(argv):
     parser = Parser(prog="mpitrain jobs", description=__doc__)
     parser.add_argument("verb", metavar="{" + ",".join(VERBS) + "}",
                         help="status: progress and outcome; tail: the last output of a rank; why: "
-                        "the last activity of each rank; stop: save and exit at the next step; "
+                        "the last activity of each rank; stop: ask the program to save and exit; "
                         "save-now: set optimizer.save_requested, and continue")
     parser.add_argument("run", help="the run directory: --run-dir of `mpitrain launch`; for "
                         "status and stop, also the directory of a shared run")
-    parser.add_argument("--rank", type=int, default=0, help="of tail (%(default)s)")
-    parser.add_argument("--lines", type=int, default=LINES, help="of tail (%(default)s)")
+    parser.add_argument("--rank", type=int, default=0, help="with tail: the rank to show")
+    parser.add_argument("--lines", type=int, default=LINES, help="with tail: how many lines")
     parser.add_argument("--after-checkpoint", action="store_true",
-                        help="no effect: stop always saves")
+                        help="no effect: on stop, it is the program that has to save")
     options = parser.parse(argv)
     config.check_names([options.verb], VERBS, what="verb")
     shared = shared_run.is_shared_run(options.run)

@@ -59,14 +59,14 @@ def _options(argv):
                     "several ranks: mpitrain launch -n 4 train.py --lr 0.1",
                     usage="mpitrain launch -n RANKS [options] [-m module | script.py | -- any] "
                     "...")
-    parser.add_argument("-n", "-np", "--ranks", help="number of ranks; default: the hosts' slots, "
-                        "or the Slurm job's tasks")
+    parser.add_argument("-n", "-np", "--ranks", help="number of ranks (default: the hosts' slots, "
+                        "or the Slurm job's tasks)")
     parser.add_argument("-H", "--hosts", metavar="HOST:SLOTS,...", help="hosts that mpiexec "
                         "reaches by ssh, filled in this order; they must share the run directory")
     parser.add_argument("-hostfile", "--hostfile", metavar="FILE", help="the same from a file with "
                         "one host a line: HOST slots=N, or HOST:N")
     parser.add_argument("--mpi", default="auto",
-                        help="path of mpiexec; default: that of the MPI that mpi4py loads")
+                        help="path of mpiexec (default: that of the MPI that mpi4py loads)")
     parser.add_argument("--by", metavar="COMMAND", help="another launcher with all its options: "
                         "'jsrun -n 8 -c 7', 'mpiexec -n 8 --ppn 4', 'flux run'")
     parser.add_argument("--nodes", help="in Slurm: the number of nodes to use")
@@ -76,8 +76,8 @@ def _options(argv):
                         "nodes idle to replace lost ones; submit the job with --no-kill")
     parser.add_argument("--min-nodes", metavar="M", help="in Slurm, with --max-restarts: without a "
                         "spare node, continue with fewer ranks on as few as M nodes")
-    parser.add_argument("--run-dir", help="directory for logs, status and stop requests; default: "
-                        "a temporary one. `mpitrain jobs` needs it")
+    parser.add_argument("--run-dir", help="directory for logs, status and stop requests; "
+                        "`mpitrain jobs` needs it (default: a temporary one)")
     parser.add_argument("--keep-stop", action="store_true", help="honour a stop request that is "
                         "already in --run-dir: a batch script may get a signal before the launch")
     parser.add_argument("--tag-output", dest="tag", default=True,

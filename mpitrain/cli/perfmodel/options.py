@@ -16,7 +16,7 @@ def parser(command, what):
     made.add_argument("collective", nargs="?", default="all", help="all, or one of "
                       + ", ".join(TABLE) + "; or the name of an algorithm")
     made.add_argument("algorithm", nargs="?", default="all", help="all, or one algorithm")
-    made.add_argument("--nodes", default="", help="each rank's node: 0,0,1,1; default: one node")
+    made.add_argument("--nodes", default="", help="each rank's node: 0,0,1,1 (default: one node)")
     return made
 
 

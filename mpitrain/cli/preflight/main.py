@@ -20,7 +20,7 @@ def check(argv):
     """Return the options; raises UsageError."""
     parser = Parser(prog="mpitrain preflight", allow_abbrev=False, description="Compare the nodes "
                     "of a job with each other, in under a minute, and list the bad ones.")
-    parser.add_argument("-n", "--ranks", help="ranks to launch when not inside a job; default 2")
+    parser.add_argument("-n", "--ranks", help="ranks to start, outside a job (default: 2)")
     parser.add_argument("--exclude", metavar="FILE", help="list the bad nodes in this file, "
                         "for mpitrain launch --exclude and sbatch --exclude")
     return parser.parse_args(argv)

@@ -24,10 +24,10 @@ def main(argv):
                     description="Merge the traces of all ranks into one file, with aligned clocks.")
     parser.add_argument("verb", help="merge")
     parser.add_argument("directory", help="the directory that MPITRAIN_TRACE named")
-    parser.add_argument("--out", default="", help="default: merged.json beside the ranks' files")
+    parser.add_argument("--out", default="", help="file to write (default: DIR/merged.json)")
     parser.add_argument("--picture", default="", metavar="FILE", help="draw one step into this "
                         "file (.png, .svg, .pdf); needs matplotlib")
-    parser.add_argument("--step", type=int, default=0, help="to draw; default: a median one")
+    parser.add_argument("--step", type=int, default=0, help="step to draw (default: a median one)")
     chosen = parser.parse(argv)
     config.check_choice("verb", chosen.verb, ("merge",))
     if chosen.picture:

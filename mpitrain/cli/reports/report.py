@@ -46,10 +46,10 @@ def main(argv):
                     description="Summarize a run from its metrics, trace and restarts.")
     parser.add_argument("run", help="the directory with its metrics.jsonl or its trace, or its "
                         "--run-dir, or that of a shared run")
-    parser.add_argument("--trace", default="", metavar="DIR", help="default: the one that "
-                        "metrics.jsonl names, RUN/trace, or RUN itself")
+    parser.add_argument("--trace", default="", metavar="DIR", help="the trace (default: the one "
+                        "that metrics.jsonl names, RUN/trace, or RUN itself)")
     parser.add_argument("--run-dir", default="", metavar="DIR", help="the --run-dir of the "
-                        "launch; default RUN")
+                        "launch (default: RUN)")
     parser.add_argument("--picture", default="", metavar="FILE", help="of a shared run: draw "
                         "which job took part in which round, as .png or .svg")
     chosen = parser.parse(argv)

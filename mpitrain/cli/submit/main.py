@@ -150,7 +150,7 @@ def _options(argv):
     add = parser.add_argument
     add("config", metavar="CONFIG", help="what to run, a TOML file: see jobs/train_text.toml")
     add("--site", required=True, help="the name of a profile in jobs/sites/, or a TOML file")
-    add("--nodes", type=int, help="default: CONFIG's nodes, or 1")
+    add("--nodes", type=int, help="number of nodes (default: CONFIG's nodes, or 1)")
     add("--time", help="minutes, HH:MM:SS, or D-HH:MM:SS; 4:00 is four hours "
         "(default: CONFIG's time, or 60)")
     add("--max-restarts", type=int, metavar="N", help="restart the ranks inside the job, up to N "
@@ -170,7 +170,7 @@ def _options(argv):
     add("--print", action="store_true", help="print the script and nothing else")
     add("--explain", action="store_true", help="print it with the reason above each line")
     add("--dry-run", action="store_true", help="write and submit nothing, say what would be")
-    add("--jobs", help="the folder of templates; default: jobs/ here, or what was installed")
+    add("--jobs", help="the folder of templates (default: jobs/ here, or what was installed)")
     options = parser.parse_args(argv)
     if options.chain < 1:
         raise UsageError(f"--chain={options.chain}: give at least 1")

@@ -36,11 +36,11 @@ def check(argv):
     parser = Parser(prog="mpitrain tune", allow_abbrev=False, description="Time the collective "
                     "algorithms on this machine, and write the table that algorithm='auto' uses.")
     add = parser.add_argument
-    add("-n", "--ranks", help="ranks to launch when not inside a job; default 2")
-    add("--output", help="where to write the table; default: a per-user file for this MPI and "
-        "type of host, which later runs use automatically")
+    add("-n", "--ranks", help="ranks to launch when not inside a job (default: 2)")
+    add("--output", help="where to write the table (default: a per-user file for this MPI and "
+        "type of host, which later runs use automatically)")
     add("--sizes", default="8..64M:8", help="bytes, as for mpitrain bench")
-    add("--collectives", default=",".join(TABLE), help="comma-separated; default all")
+    add("--collectives", default=",".join(TABLE), help="a list with commas (default: all)")
     add("--pairs", type=int, default=15, help="rounds in which each algorithm is timed once")
     add("--export-openmpi", help="also write Open MPI's rules file (coll_tuned_dynamic_rules)")
     add("--table", help="measure nothing: export this table, with --export-openmpi")

@@ -342,4 +342,5 @@ def test_a_row_in_which_no_round_ends_gets_a_note(capsys):
 def test_the_help_breaks_no_name_of_a_method(capsys):
     with pytest.raises(SystemExit):
         main(["compare", "-h"])
-    assert set(methods.default_methods()) <= set(capsys.readouterr().out.replace(",", " ").split())
+    words = capsys.readouterr().out.replace(")\n", "\n").replace(",", " ").split()
+    assert set(methods.default_methods()) <= set(words)
