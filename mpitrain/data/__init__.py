@@ -197,9 +197,9 @@ class Sampler(torch.utils.data.Sampler):
         items, count = worker_signals.start(loader), 0
         for count, item in enumerate(islice(items, wanted), 1):
             if count == 1 and self._begun != (epoch, consumed):
-                raise UsageError(f"batches({loader!r:.60}): it did not start a loop over this "
-                                 "Sampler in this epoch; pass DataLoader(dataset, "
-                                 "batch_sampler=sampler), or a wrapper of it")
+                raise UsageError(f"batches({loader!r:.60}): the loader does not take its batches "
+                                 "from this Sampler, or was started before this epoch; pass "
+                                 "DataLoader(dataset, batch_sampler=sampler), or a wrapper of it")
             yield item
         if count < wanted or wanted == whole and any(True for _ in items):
             raise UsageError(f"batches({loader!r:.60}): it yielded "

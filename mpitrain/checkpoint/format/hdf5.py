@@ -220,7 +220,8 @@ def _compare(dataset, path, dtype, shape):
     if ",".join(map(str, dataset.shape)) != shape:
         raise Damaged(f"{path} is {dataset.shape}, the table of tensors says ({shape})")
     if bytes(label).decode() != dtype:
-        raise Damaged(f"{path} is {label}, the table of tensors says {dtype}")
+        raise Damaged(f"{path} has the dtype {bytes(label).decode()!r}, but the file lists it as "
+                      f"{dtype!r}; the file is damaged, so use another checkpoint")
     if dtype != "text" and dtype not in DTYPES:
         raise Damaged(f"{path} has the unknown dtype {dtype!r}")
     if not kind.equal(hdf5_type(dtype, kind.get_size())):

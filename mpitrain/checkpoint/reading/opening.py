@@ -142,7 +142,8 @@ def _checked(row, pieces, sizes):
         for extent in shape:
             count *= extent
         if count != nbytes:
-            raise Damaged(f"{path} has {count} bytes, its table says {nbytes}")
+            raise Damaged(f"{path} needs {count} bytes as {dtype} of shape {shape}, but the file "
+                          f"lists {nbytes}; the file is damaged, so use another checkpoint")
     if nbytes and (not 0 < row_nbytes <= nbytes or nbytes % row_nbytes):
         raise Damaged(f"{path} has {nbytes} bytes in rows of {row_nbytes}")
     at = 0

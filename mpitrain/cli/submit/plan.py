@@ -116,7 +116,8 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
     kinds = {"slurm": KINDS, "pbs": PBS_KINDS}.get(site.scheduler, {})
     if kind != "train" and kind not in kinds:
         where = "Slurm or PBS" if kind in PBS_KINDS else "Slurm"
-        raise UsageError(f"--kind={kind}: only under {where}, and {site_name} has {site.scheduler}")
+        raise UsageError(f"--kind={kind} needs {where}, but the site {site_name!r} uses "
+                         f"{site.scheduler}; leave out --kind, or give another --site")
     if nodes < 1:
         raise UsageError(f"--nodes={nodes}: give at least 1")
     if not re.fullmatch(r"[A-Za-z0-9][\w.-]*", run.name):

@@ -187,7 +187,7 @@ def test_where_slurm_would_read_another_time_it_is_said_what_is_meant(capsys):
         (["--site", "lumi", "--time", "0:00"], "--time='0:00'"),  # Slurm: without a limit
         (["--site", "lumi", "--time", "1:75:00"], "--time='1:75:00'"),
         (["--site", "lumi", "--nodes", "0"], "--nodes=0"),
-        (["--site", "polaris", "--kind", "bench"], "only under Slurm"),
+        (["--site", "polaris", "--kind", "bench"], "needs Slurm, but the site 'polaris' uses pbs"),
         (["--site", "lumi", "--kind", "trian"], "did you mean 'train'"),
         (["--site", "lumi", "--chain", "0"], "--chain=0"),
         (["--site", "lumi", "--array", "1..3"], "--array='1..3': give tasks, as 0-9"),

@@ -256,7 +256,7 @@ def test_a_sampler_can_be_copied_during_training(tmp_path):
 @pytest.mark.parametrize(
     "wrap, message",
     [
-        (lambda loader: DataLoader(DATA, 2), "did not start a loop over this Sampler"),
+        (lambda loader: DataLoader(DATA, 2), "does not take its batches from this Sampler"),
         (lambda loader: itertools.islice(loader, 2), "yielded 2 items for 3 batches"),
         (lambda loader: (row for x in loader for row in x), "yielded more items for 3 batches"),
     ],
