@@ -50,7 +50,8 @@ def test_ctrl_c_raises_keyboard_interrupt(start_launch):
     launched = running(start_launch, 3)
     launched.process.send_signal(signal.SIGINT)
     ended = launched.finish()
-    assert "[0] saved" in ended.output and ended.code == 76 and len(ended.errors) == 1, ended
+    assert "[0] saved" in ended.output and ended.code == 76 and len(ended.errors) == 2, ended
+    assert "saw no step saved: unless the program saves" in ended.errors[1]
 
 
 @pytest.mark.long
@@ -154,5 +155,5 @@ def test_a_program_that_ignores_the_warning_is_ended_in_time_to_requeue_it(run_l
         options=("--keep-stop", "--timeout", "100"),
         variables={"MPITRAIN_JOB_END": str(int(time.time()) + 25)},
     )
-    assert ended.code == 75 and "just before the time limit" in ended.errors[-1], ended
+    assert ended.code == 75 and "just before the time limit" in ended.errors[-2], ended
     assert outcome.read(tmp_path / "run").verdict == "requeue"

@@ -30,12 +30,19 @@ def settle(job, code, restarted=False):
     # Ranks that do not run through `mpitrain.start` leave no records of how they took a request.
     asked = acted_on(request, bool(heeded) or not job.records.processes,
                      outcome.noted(job.run_dir, outcome.EXIT_CODE))
-    if code == 0 and left is None and step and request and asked:
+    first = decide(left, code, job.first, job.records.failures, ended_by_us, asked,
+                   heeded == outcome.SIGNALLED)
+    stopped = request and first.verdict in (STOP, REQUEUE)
+    unsaved = stopped and outcome.starts(job.run_dir)[-1:] == [step]
+    if unsaved:
+        say(f"mpitrain saw no step saved{f' after {step}' if step else ''}: unless the program "
+            "saves with its own code or another library, this stop saved nothing")
+    elif code == 0 and left is None and step and request and asked:
         say(f"stopped as asked; step {step} is saved, the same command resumes")
     if code == 0 and left is None and request and not asked:
         say("the program did not act on the request to stop and has finished; "
             "one that stops early exits with code 75 or 76")
-    if code == 0 and left is None and not restarted and outcome.was_idle(job.run_dir):
+    if code == 0 and left is None and not (restarted or unsaved) and outcome.was_idle(job.run_dir):
         last = (records.steps_at_end(job.run_dir, 0) or {}).get("last_step", step)
         advice = f"the next start repeats those up to {last}; save at the end" if last > step else (
             "if the program trained, save at its end; if not, raise the number of steps or epochs, "
@@ -46,8 +53,6 @@ def settle(job, code, restarted=False):
         say(f"none of the {size} ranks joined a group, so they ran as independent copies; to "
             "train together, call mpitrain.init() or torch.distributed.init_process_group(), or "
             "use Accelerator(cpu=True) on CPUs")
-    first = decide(left, code, job.first, job.records.failures, ended_by_us, asked,
-                   heeded == outcome.SIGNALLED)
     first = outcome.overruled(first, request)
     planned = code == 0 or (request is not None and request.verdict == REQUEUE)
     if first.verdict == REQUEUE and planned and not step:  # it may write checkpoints of its own

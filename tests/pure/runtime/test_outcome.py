@@ -67,6 +67,31 @@ def test_a_finished_run_that_is_started_again_gets_advice_for_any_program(tmp_pa
 
 
 @pytest.mark.parametrize(
+    "loaded, saved, heeded, code, said",
+    [
+        (0, 0, outcome.SIGNALLED, 0, "saw no step saved: unless the program saves"),
+        (0, 0, outcome.UNHANDLED, 143, "saw no step saved: unless the program saves"),
+        (120, 120, outcome.POLLED, 0, "saw no step saved after 120: unless"),
+        (120, 150, outcome.POLLED, 0, "step 150 is saved"),
+        (0, 0, "", 0, "did not act on the request"),
+    ],
+)
+def test_a_stop_says_what_was_saved(tmp_path, capsys, loaded, saved, heeded, code, said):
+    verdict.begin(tmp_path)
+    if loaded:
+        outcome.correct_start(tmp_path, loaded)
+        outcome.write_saved(tmp_path, saved)
+    outcome.ask(tmp_path, STOP, "")
+    outcome.note(tmp_path, outcome.HEEDED, heeded)
+    records = SimpleNamespace(processes={0: None}, failures={})
+    ending = (0.0, code, "ended by SIGTERM") if code else None
+    job = SimpleNamespace(run_dir=tmp_path, ending=ending, first=None, records=records)
+    assert verdict.settle(job, code) == (code or (76 if heeded else 0))
+    (line,) = capsys.readouterr().err.splitlines()
+    assert said in line
+
+
+@pytest.mark.parametrize(
     "began, saved, expected",
     [
         ([0], 0, REQUEUE),
