@@ -39,6 +39,14 @@ def test_a_failing_rank_ends_all_and_is_named_last_and_once(run_launch, how):
     assert sum("mpitrain launch: rank" in line for line in ended.errors) == 1
 
 
+@pytest.mark.long
+@pytest.mark.each_mpi
+def test_the_stack_of_a_hidden_rank_that_crashes_is_shown(run_launch):
+    ended = run_launch(2, "fail.py", "crash", options=("--show-rank", "0"))
+    assert any(re.match(r"\[1\] .* in crash$", line) for line in ended.errors), ended
+    assert "last hidden lines" in ended.errors[0] and "rank 1 of 2" in ended.errors[-1], ended
+
+
 @pytest.mark.each_mpi
 def test_the_signal_that_killed_the_only_rank_is_named(run_launch, tmp_path):
     """With more ranks, mpiexec may reap this one first and name another."""

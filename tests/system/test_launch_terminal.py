@@ -41,7 +41,7 @@ def render(data):
 class Session:
     """A launch of draws.py as the foreground job of a new terminal."""
 
-    def __init__(self, environ, run_dir, ranks, *words):
+    def __init__(self, environ, run_dir, ranks, *words, options=()):
         self.master, self.slave = os.openpty()
         fcntl.ioctl(self.slave, termios.TIOCSWINSZ, struct.pack("4H", 30, COLUMNS, 0, 0))
         environ = {
@@ -62,6 +62,7 @@ class Session:
                 "100",
                 "--run-dir",
                 run_dir,
+                *options,
                 PROGRAMS / "draws.py",
                 *map(str, words),
             ],
@@ -102,8 +103,8 @@ class Session:
 @pytest.fixture
 def session(environ, tmp_path):
     with contextlib.ExitStack() as stack:
-        yield lambda *words: stack.enter_context(
-            contextlib.closing(Session(environ, tmp_path, *words))
+        yield lambda *words, **options: stack.enter_context(
+            contextlib.closing(Session(environ, tmp_path, *words, **options))
         )
 
 
@@ -117,6 +118,14 @@ def test_a_tqdm_bar_is_live_and_complete_and_stays_one_row(session, tmp_path):
     message, bar = terminal.finish()
     assert message == "[1] a message"
     assert re.fullmatch(r"\[0\] training: 100%.* 10/10 \[.*(it/s|s/it)\]", bar)
+
+
+@pytest.mark.long
+def test_rank_0_does_not_get_the_terminal_if_another_rank_is_shown(session, tmp_path):
+    for name in ("speak", "go"):
+        (tmp_path / name).touch()
+    assert session(2, "tqdm", 0, options=["--show-rank=1"]).finish() == ["[1] a message"]
+    assert "10/10" in (tmp_path / "logs" / "rank-0000.log").read_text()
 
 
 def test_the_bars_of_rich_are_live_and_fill_the_width(session, tmp_path):

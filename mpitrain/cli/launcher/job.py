@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 import uuid
+from collections import defaultdict, deque
 from functools import partial
 
 from mpitrain.cli.launcher import tree, why
@@ -34,6 +35,7 @@ TERM_SECONDS = 2.0    # between SIGTERM and SIGKILL of what is left
 GONE_SECONDS = 20.0   # that killed processes get to vanish: on a busy machine that takes a while
 HELD_SECONDS = 0.5    # that a line of mpiexec's waits for the failure which it may announce
 TIMED_OUT = 124       # exit code, as of timeout(1)
+HIDDEN_LINES = 40     # that are shown of a hidden rank that fails: enough for a crash's stack
 TICK = 0.1
 SHORT_TICK = 0.005    # when all ranks are gone and a restart may be waiting for mpiexec
 SLOWEST_LOOK = 2.0    # seconds between two looks into the run directory, of however many ranks
@@ -43,13 +45,16 @@ class Job:
     """A started Command. Use it as a context manager: at its end no process of it is left."""
 
     def __init__(self, command, size, run_dir, environ, timeout=None, prefix=True, watch=True,
-                 restarts=False, stopped_timeout=None, output_timeout=None):
+                 restarts=False, stopped_timeout=None, output_timeout=None, shown=None):
         """command: what to start; timeout: seconds, None for no limit; prefix: mark lines with
         their rank; watch: the ranks are on this host, so their deaths can be seen; restarts: other
-        ranks are to follow, so these are killed at once after a failure; the rest: see `Health`.
+        ranks are to follow, so these are killed at once after a failure; shown: the only rank
+        whose output is shown, None for all; the rest: see `Health`.
         """
         self.command, self.size, self.run_dir = command, size, run_dir
         self.prefix, self.watch, self.restarts = prefix, watch, restarts
+        self.shown = shown
+        self.hidden = defaultdict(lambda: deque(maxlen=HIDDEN_LINES))  # by rank; None: of all
         self.health = Health(stopped_timeout, output_timeout)
         self.id = uuid.uuid4().hex
         self.environ = {**environ, "MPITRAIN_LAUNCH": self.id, "MPITRAIN_RUN_DIR": str(run_dir),
@@ -58,7 +63,8 @@ class Job:
         self.logs = Logs(run_dir, f"launch {self.id} of {size} ranks")
         self.screen = Screen(True, [stream.buffer for stream in (sys.stdout, sys.stderr)
                                     if not stream.isatty()])
-        self.terminal = Terminal(self.screen, b"[0] " * prefix, lambda line: self._saw(0, line))
+        self.terminal = Terminal(self.screen, b"[0] " * prefix, lambda line: self._saw(0, line),
+                                 shows_rank_0=shown in (None, 0))
         self.environ["MPITRAIN_TTY"] = self.terminal.address()
         left = (launch.job_end(environ, ["MPITRAIN_JOB_END"]) or 0) - time.time() - LIMIT_SECONDS
         self.limit = time.monotonic() + left if left > 0 else None  # the last moment to requeue
@@ -136,7 +142,7 @@ class Job:
             stream.flush()
             self.selector.register(pipe, selectors.EVENT_READ, Output(
                 self.command.mark, self.screen, stream.buffer, self._saw, self.prefix,
-                partial(relay.receive, self.run_dir)))
+                partial(relay.receive, self.run_dir), self.shown))
         return self
 
     def __exit__(self, *_):
@@ -320,6 +326,9 @@ class Job:
         """Take note of a line; mpiexec's own wait once a rank failed: the end says it better."""
         if rank is not None:
             self.logs.line(rank, line)
+            if self.shown not in (None, rank):
+                for key in (rank, None):
+                    self.hidden[key].append(f"[{rank}] {line}")
             if cause.aborts(line):
                 self.aborted = rank
         else:
@@ -399,6 +408,9 @@ class Job:
         if first and self.restarts:
             first = cause.blame_missing(first, seen.processes)
         self.first = first
+        # A crash or an exit code leaves its reason only in the rank's output.
+        if (first or code) and (lines := self.hidden.get(first.rank if first else None)):
+            self.say("\n".join(["the last hidden lines before the failure:", *lines]))
         if first is None:
             self._print_held()
             left = outcome.read(self.run_dir)

@@ -32,7 +32,12 @@ def main(argv):
     program = _program(options)
     wrapped = _started(options.program) if options.program[:1] == ["--"] else program
     attempts = Launch(options, placement, wrapped if options.max_restarts else program, wrapped)
-    chosen = attempts.command
+    chosen, shown = attempts.command, options.show_rank
+    if shown is not None and not 0 <= shown < placement.ranks:
+        raise UsageError(f"--show-rank={shown}: give a rank of the job, 0 to {placement.ranks - 1}")
+    if shown is not None and chosen.mark is None:
+        raise UsageError(f"--show-rank={shown}: with --by or an unknown MPI, lines are not marked "
+                         "with their rank; leave it out")
     if options.print:
         environ = launch.rank_environment(chosen.settings)
         print(shlex.join(["env", *(f"{n}={environ[n]}" for n in chosen.settings), *chosen.argv]))
@@ -82,6 +87,8 @@ def _options(argv):
                         "already in --run-dir: a batch script may get a signal before the launch")
     parser.add_argument("--tag-output", dest="tag", default=True,
                         action=argparse.BooleanOptionalAction, help="prefix lines with [rank]")
+    parser.add_argument("--show-rank", type=int, metavar="RANK", help="show only this rank's "
+                        "output, and failures; the logs in --run-dir keep all (default: all ranks)")
     parser.add_argument("--timeout", type=float, help="seconds after which all ranks are ended")
     parser.add_argument("--max-restarts", type=int, default=0, metavar="N", help="start the ranks "
                         "again up to N times after a crash, kill or hang; the program must resume")

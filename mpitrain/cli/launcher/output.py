@@ -82,11 +82,13 @@ class Output:
     mark: one of the patterns above, or None: every line passes as it is. saw(rank, line): called
     with each line as text; rank None: mpiexec's own, which is written by nobody else.
     prefix: write '[rank] ' before each line of a rank. sift(line): what to keep of it, or None.
+    shown: the only rank whose lines are written, None for all; `saw` gets the others too.
     """
 
-    def __init__(self, mark, screen, stream, saw, prefix=True, sift=lambda line: line):
+    def __init__(self, mark, screen, stream, saw, prefix=True, sift=lambda line: line,
+                 shown=None):
         self.mark, self.screen, self.stream, self.saw = mark, screen, stream, saw
-        self.prefix, self.sift = prefix, sift
+        self.prefix, self.sift, self.shown = prefix, sift, shown
         self.held = b""   # read, but perhaps the beginning of a mark
         self.rank = None  # whose text comes next; None: mpiexec's
         self.lines = {}   # rank: its unfinished line
@@ -151,7 +153,7 @@ class Output:
                 self._show(self.rank)
 
     def _show(self, rank):
-        if rank is not None or not self.mark:
+        if self._is_shown(rank):
             self.screen.live(self.stream, self._name(rank) + _last_state(bytes(self.lines[rank])))
 
     def _line(self, rank, line):
@@ -159,8 +161,11 @@ class Output:
             return
         if self.mark:
             self.saw(rank, line.decode(errors="replace"))
-        if rank is not None or not self.mark:
+        if self._is_shown(rank):
             self.screen.line(self.stream, self._name(rank) + _last_state(line))
+
+    def _is_shown(self, rank):
+        return not self.mark or (rank is not None and self.shown in (None, rank))
 
     def _name(self, rank):
         return b"[%d] " % rank if self.prefix and rank is not None else b""

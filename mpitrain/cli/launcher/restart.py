@@ -85,6 +85,9 @@ class Launch:
     def _run_attempts(self, run_dir: Path, variables: dict[str, str], shortage: str) -> int:
         number = 0
         while True:
+            if (shown := self._options.show_rank) and shown >= self._placement.ranks:
+                say(f"there is no rank {shown} any more: showing rank 0")
+                self._options.show_rank = 0
             ready = self._standby and self._standby.take(self.command, lambda: bool(self._signals))
             job = ready or self._make_job(run_dir, variables, number)
             try:
@@ -130,6 +133,7 @@ class Launch:
             restarts=options.max_restarts > 0,
             stopped_timeout=config.timeout_or(config.TIMEOUT) if options.max_restarts else None,
             output_timeout=options.output_timeout,
+            shown=options.show_rank,
         )
         if options.timeout:  # of the whole launch
             self._deadline = self._deadline or job.deadline[0]

@@ -74,7 +74,9 @@ class Passthrough:
 class Terminal:
     """The launcher's terminal, if it has one. `close` it at the end of the launch."""
 
-    def __init__(self, screen: Screen, prefix: bytes, on_line: Callable[[str], None]) -> None:
+    def __init__(
+        self, screen: Screen, prefix: bytes, on_line: Callable[[str], None], shows_rank_0: bool
+    ) -> None:
         self.master: int | None = None  # of rank 0's pseudo terminal
         self._margin = len(prefix)
         self._paths = ["", "", ""]  # that a rank opens as its stdin, stdout and stderr
@@ -83,7 +85,7 @@ class Terminal:
             if os.isatty(0) and _is_foreground():
                 self._modes = termios.tcgetattr(0)
                 self._paths[0] = os.ttyname(0)
-        self._tty_fds = [fd for fd in (1, 2) if os.isatty(fd)]
+        self._tty_fds = [fd for fd in (1, 2) if shows_rank_0 and os.isatty(fd)]
         if not self._tty_fds:
             return
         with contextlib.suppress(OSError):  # without /dev/pts the output goes through mpiexec
