@@ -1,8 +1,12 @@
-"""Draws a metric over the steps of a run as a text plot."""
+"""Draws metrics over the steps of a run: one as a text plot, or loss and step time as a picture."""
 
 import math
 from collections.abc import Mapping
+from itertools import pairwise
 from statistics import fmean
+
+from mpitrain.cli.common import plotting
+from mpitrain.cli.reports.summary import RunSummary
 
 WIDTH, HEIGHT = 60, 10
 LOG_RATIO = 20.0  # of the highest to the lowest value, above which the scale is logarithmic
@@ -30,3 +34,30 @@ def draw(name: str, values: Mapping[int, float]) -> list[str]:
         marks = "".join("*" if ys.get(x) == y else " " for x in range(WIDTH))
         lines.append(f"{labels.get(y, ''):>{margin}} |{marks.rstrip()}")
     return lines
+
+
+def draw_picture(summary: RunSummary, traced: Mapping[int, float], path: str) -> None:
+    """Draw the loss and the step time into `path`. `traced`: the trace's seconds, by step."""
+    losses = dict(summary.select("step", "loss"))
+    # Rows with other names may count epochs, so the clock is read from rows of one name only.
+    clock = summary.select("step", "time", "loss" if losses else "step")
+    between = {b[0]: (b[1] - a[1]) / (b[0] - a[0]) for a, b in pairwise(clock) if b[0] > a[0]}
+    seconds = dict(summary.select("step", "seconds_per_step")) or between or traced
+    pyplot = plotting.pyplot("--picture", path)
+    figure, (top, bottom) = pyplot.subplots(2, sharex=True, figsize=(8, 6), layout="constrained")
+    for axes, values in (top, losses), (bottom, seconds):
+        axes.plot(list(values), list(values.values()), ".-", markersize=3, linewidth=1)
+        axes.yaxis.set_visible(bool(values))
+    top.set_title("loss" if losses else "no loss: call mt.record(directory, step, loss=loss)")
+    bottom.set_title("seconds per step" if seconds else "seconds per step: not recorded")
+    bottom.set_xlabel("step since the last start" if traced and seconds is traced else "step")
+    if bad := [step for step, loss in losses.items() if not math.isfinite(loss)]:
+        top.plot(bad, [0.95] * len(bad), "C3x", transform=top.get_xaxis_transform())
+        top.set_title(f"loss; x: not finite, first at step {bad[0]}")
+    finite = [loss for loss in losses.values() if math.isfinite(loss)]
+    if finite and 0 < LOG_RATIO * min(finite) < max(finite):
+        top.set_yscale("log")
+    if seconds and (high := sorted(seconds.values())[int(0.95 * (len(seconds) - 1))]) > 0:
+        bottom.set_ylim(0, 2 * high)
+    caption = "The longest times may be cut off: they can include a save or the wait for a restart."
+    plotting.finish(figure, path, caption)

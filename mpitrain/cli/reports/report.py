@@ -50,16 +50,14 @@ def main(argv):
                         "that metrics.jsonl names, RUN/trace, or RUN itself)")
     parser.add_argument("--run-dir", default="", metavar="DIR", help="the --run-dir of the "
                         "launch (default: RUN)")
-    parser.add_argument("--picture", default="", metavar="FILE", help="of a shared run: draw "
-                        "which job took part in which round, as .png or .svg")
+    parser.add_argument("--picture", default="", metavar="FILE", help="draw loss and step time, "
+                        "or which job of a shared run took part in which round, as .png or .svg")
     chosen = parser.parse(argv)
     if not os.path.isdir(chosen.run):
         raise UsageError(f"{chosen.run!r} is not a directory; give the one with metrics.jsonl")
     if is_shared_run(chosen.run) and not (chosen.trace or chosen.run_dir):
         print("\n".join(shared_run.report(chosen.run, chosen.picture)))
         return 0
-    if chosen.picture:
-        raise UsageError("--picture needs a shared run's directory, without --trace or --run-dir")
     path = Path(chosen.run, "metrics.jsonl")
     summary = summarize(compress(stream(path), repeats.mask(stream(path))))
     rows, run_dir = summary.rows, chosen.run_dir or chosen.run
@@ -70,6 +68,9 @@ def main(argv):
         raise UsageError(f"{chosen.run!r} holds neither metrics.jsonl nor a trace; a program "
                          f"writes the first by mpitrain.record({chosen.run!r}, step, loss=loss), "
                          f"and the second with MPITRAIN_TRACE={os.path.join(chosen.run, 'trace')}")
+    if chosen.picture:
+        traced = {split.step: split.total for rank in ranks[:1] for split in splits(rank)[1:]}
+        curve.draw_picture(summary, traced, chosen.picture)
     ended, well = ending(rows, run_dir)
     restarted = restarts.describe(attempts, outcome.read_saved(run_dir)[0], time.time())
     if ranks and len(attempts) > 1:
@@ -295,4 +296,6 @@ def next_command(rows, directory, well):
 def _number(value):
     if value is None:
         return "not finite"
-    return f"{value:.3f}" if type(value) in (int, float) else str(value)
+    if type(value) not in (int, float):
+        return str(value)
+    return f"{value:.3g}" if 0 < abs(value) < 0.01 else f"{value:.3f}"

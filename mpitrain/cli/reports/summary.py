@@ -40,6 +40,8 @@ class RunSummary:
                 whole["traffic"] = index, row
             if row["kind"] in BY_STEP:
                 numbers = {key: value for key, value in row.items() if type(value) in (int, float)}
+                if row.get("loss", 0) is None:  # JSON has no NaN
+                    numbers["loss"] = float("nan")
                 table = self._tables[row["kind"], type(row.get("step")), tuple(numbers)]
                 table.fromlist([index, *numbers.values()])
         self.rows = [row for _, row in sorted(dict(whole.values()).items())]

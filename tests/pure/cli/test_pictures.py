@@ -1,5 +1,7 @@
 """Pictures say what they show: their texts, read from an SVG; and what is drawn as waiting."""
 
+import json
+import math
 import re
 from types import SimpleNamespace
 
@@ -11,6 +13,7 @@ from mpitrain.cli.common import plotting
 from mpitrain.cli.reports import picture
 from mpitrain.cli.reports.read import Rank, Span
 from mpitrain.errors import UsageError
+from mpitrain.runtime.preemption import outcome
 
 pytestmark = pytest.mark.long
 matplotlib = pytest.importorskip("matplotlib")
@@ -106,3 +109,40 @@ def test_dollar_signs_are_text_but_logarithmic_ticks_stay_formulas(texts):
     axes.legend()
     found = texts(lambda path: plotting.finish(figure, path, name))
     assert found.count(name) == 4 and "mathdefault" not in found
+
+
+@pytest.fixture
+def report(tmp_path, monkeypatch):
+    """Return a function that draws a run of these rows; it returns the axes of loss and time."""
+    figures = []
+    monkeypatch.setattr(plotting, "finish", lambda figure, *_: figures.append(figure))
+
+    def draw(rows):
+        lines = [json.dumps({"kind": "step", **row}) for row in rows]
+        (tmp_path / "metrics.jsonl").write_text("\n".join(lines))
+        assert main(["report", str(tmp_path), "--picture", str(tmp_path / "a.png")]) == 0
+        plotting.pyplot("").close(figures[-1])
+        return figures[-1].axes
+
+    return draw
+
+
+def test_a_run_is_drawn_without_its_lost_steps_and_with_its_nans_marked(report, capsys):
+    first = [(10, 1, 4.0), (20, 2, None), (30, 3, 2.0), (40, 4, 9.0)]
+    resumed = [(40, 1003, 1.0), (50, 1004, 0.0002)]
+    rows = [{"step": step, "time": time, "loss": loss} for step, time, loss in first + resumed]
+    rows.insert(2, {"step": 1, "time": 2.5, "accuracy": 0.5})  # by epoch
+    loss, time = report(rows)
+    curve, marks = loss.lines
+    assert list(curve.get_ydata()) == pytest.approx([4, math.nan, 2, 1, 2e-4], nan_ok=True)
+    assert "step 50, loss 0.0002" in capsys.readouterr().out
+    assert list(marks.get_xdata()) == [20]
+    assert list(time.lines[0].get_ydata()) == pytest.approx([0.1, 0.1, 100, 0.1])
+    assert time.get_ylim()[1] < 1, "the wait for the restart must not flatten the curve"
+
+
+def test_a_run_without_a_loss_or_any_record_is_drawn_too(report, tmp_path):
+    loss, time = report([{"step": step, "time": 2.0 * step} for step in (1, 2, 3)])
+    assert "mt.record" in loss.get_title() and list(time.lines[0].get_ydata()) == [2, 2]
+    outcome.note_start(tmp_path)
+    assert "not recorded" in report([])[1].get_title()

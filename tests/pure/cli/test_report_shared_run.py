@@ -77,10 +77,9 @@ def test_other_verbs_need_the_directory_of_one_job(tmp_path, ask, verb):
     assert "only status and stop" in ask("jobs", verb, code=2)
 
 
-def test_only_a_shared_run_has_a_picture(tmp_path, ask):
+def test_the_picture_of_a_shared_run_shows_its_rounds(tmp_path, ask):
     pytest.importorskip("matplotlib")
     option = f"--picture={tmp_path}/rounds.svg"
-    assert "needs a shared run" in ask("report", option, code=2)
     write_run(tmp_path, ROUNDS)
     assert "unknown image type" in ask("report", option + "x", code=2)
     ask("report", option)
