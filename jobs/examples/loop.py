@@ -47,6 +47,8 @@ for epoch in sampler.epochs(10):
         loss.backward()  # also averages the gradients over the ranks
         optimizer.step()
         step += 1
+        if step % 100 == 0:
+            mt.record("runs/mine", step, loss=loss)  # for `mpitrain report runs/mine`
         stop = mt.should_stop()  # turns True on all ranks in the same step
         if step % 1000 == 0 or stop:
             checkpoints.save(step, model=model, optimizer=optimizer, data=sampler)

@@ -7,6 +7,8 @@ import pytest
 from launched import Launch
 from support.readme import LOOP, program
 
+from mpitrain import cli
+
 README = (Path(__file__).resolve().parents[2] / "README.md").read_text()
 INIT = "comm = mt.init()"  # above it, loop.py defines what the README takes for granted
 AFTER = "\nprint('steps', step, 'weights', *model[2].weight.flatten().tolist())\n"
@@ -37,7 +39,7 @@ def test_the_loop_before_the_diff_runs():
 
 
 @pytest.mark.long
-def test_the_loop_after_the_diff_runs_on_two_ranks_and_goes_on_with_one(environ, tmp_path):
+def test_the_loop_after_the_diff_runs_on_two_ranks_and_goes_on_with_one(environ, tmp_path, capsys):
     script = tmp_path / "train.py"
     code = program(640).replace("% 1000", "% 30").replace("runs/mine", str(tmp_path / "mine"))
     script.write_text(code + AFTER)
@@ -53,3 +55,5 @@ def test_the_loop_after_the_diff_runs_on_two_ranks_and_goes_on_with_one(environ,
     assert len(printed[0]) == 1 and printed[0].pop().startswith("steps 100 ")
     assert printed[1].pop().startswith("steps 100 ")
     assert not printed[1]
+    assert cli.main(["report", str(tmp_path / "mine")]) == 0
+    assert "step 100, loss " in capsys.readouterr().out
