@@ -36,7 +36,8 @@ endif
 .DELETE_ON_ERROR:
 .PHONY: install run test test-all test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest torture \
 	bench format check docs native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test \
-	recipes figures coverage test-beds test-newest test-torchtitan
+	recipes figures coverage test-beds test-tools test-newest test-torchtitan \
+	check-style check-types check-tests
 
 install: $(INSTALLED)  ## the environment: everything in .venv (MPI=openmpi: .venv-openmpi)
 
@@ -79,6 +80,10 @@ rdma-test: $(INSTALLED) build/rdma/release  ## RDMA verbs and NFS on two virtual
 	@$(MAKE) install MPI=$(filter-out $(MPI),$(ENVIRONMENTS))
 	@$(BIN)/python tests/run.py rdma -- $(ARGS)
 
+test-tools:  ## install the tools without which some tests are skipped; root, Debian or Ubuntu
+	@tests/install.sh gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user-static hdf5-tools \
+		shellcheck
+
 test-beds:  ## install what the tests of emulated nodes, Slurm and RDMA need; root, Debian 12
 	@tests/cluster/install.sh
 	@tests/slurm/install.sh
@@ -111,10 +116,16 @@ format: $(INSTALLED)  ## sort imports, and format the Python files that are not 
 	@$(BIN)/ruff check --quiet --select I --fix .
 	@$(BIN)/ruff format --quiet $(FORMATTED)
 
-check: $(INSTALLED)  ## ruff, formatting, mypy for new source files, import layers, tests outside CI
+check: check-style check-types check-tests  ## ruff, formatting, mypy for new source files, import layers, tests outside CI
+
+check-style: $(INSTALLED)
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check --quiet $(FORMATTED)
+
+check-types: $(INSTALLED)
 	@$(BIN)/python tests/typed.py
+
+check-tests: $(INSTALLED)
 	@$(BIN)/python -m pytest -q tests/test_architecture.py
 	@$(BIN)/python tests/selection.py
 

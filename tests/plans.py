@@ -60,7 +60,8 @@ COMMANDS = {
     "apptainer": Command(900, 2, f"python {PYTEST} tests/container"),
     "ucc": Command(900, 3, f"python {PYTEST} tests/ucc"),
     "torchtitan": Command(3600, 4, "python -m pytest tests/torchtitan -o faulthandler_timeout=0"),
-    "check": Command(1500, 0, "make --keep-going check docs"),
+    "docs": Command(1500, 0, "make docs"),
+    "recipes": Command(1500, 0, "make recipes"),
     "gpu-packages": Command(1500, 0, f"{SIMULATED} --packages"),
     **{end: Command(3600, 4, f"tests/versions.sh {end}") for end in ("lowest", "newest")},
 }
@@ -100,14 +101,15 @@ TEST = [
     Stage(Suite("pytest"), Suite("pytest-training", "not long")),
     Stage(Suite("mpirun"), Suite("3", "odd_ranks and not long"), ranks=1),
 ]
-CI = [  # after TEST
+CI = [  # after `make check` and TEST
     Stage(
         Suite("slurm", "not (rare or only_old_slurm)"),
         Suite("pure", LONG),
-        Suite("check"),
+        Suite("docs"),
+        Suite("recipes"),
         Suite("gpu-packages"),
         Suite("slurm", "(old_slurm or only_old_slurm) and not rare", "openmpi", OLD_SLURM),
-        seconds=1350,
+        seconds=1290,
     ),
     Stage(  # one at a time: a rank polls while its peer waits for a core
         Suite("2", f"{LONG} and not (fsdp or many_ranks)"),

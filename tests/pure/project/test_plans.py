@@ -50,6 +50,24 @@ def test_the_time_limits_of_ci_leave_time_for_its_summary():
     assert stages <= limits[".venv/bin/python tests/run.py ci"]
 
 
+@pytest.mark.parametrize("failing, goes_on", [("check", False), ("test", True)])
+def test_ci_stops_after_a_failed_check_but_not_after_failed_tests(tmp_path, failing, goes_on):
+    shutil.copytree(plans.ROOT / ".ci", tmp_path / ".ci")
+    for name in "bin/make", "tests/install.sh", ".venv/bin/python", ".venv-openmpi/bin/python":
+        tool = tmp_path / name
+        tool.parent.mkdir(parents=True)
+        tool.write_text(f'#!/bin/bash\necho "${{0##*/}} $*" >> calls\n[[ ${{!#}} != {failing} ]]\n')
+        tool.chmod(0o755)
+    environ = dict(os.environ, PATH=f"{tmp_path}/bin:{os.environ['PATH']}", CI_OWN_SHM="yes")
+
+    done = subprocess.run([tmp_path / ".ci/run"], env=environ, capture_output=True, timeout=60)
+
+    calls = (tmp_path / "calls").read_text().splitlines()
+    assert done.returncode == 1 and b" failed in " in done.stdout
+    assert calls.count("make --jobs=2 check") == 1
+    assert ("make test" in calls) == ("python tests/run.py ci" in calls) == goes_on
+
+
 @pytest.fixture
 def script_suites(tmp_path, monkeypatch):
     """Return a function that makes a suite of shell code for each name."""
