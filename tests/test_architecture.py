@@ -45,6 +45,7 @@ THIRD_PARTY = {
     "runtime.staging_progress": {"tqdm"},
     "transformers": {"torch", "transformers", "accelerate", "safetensors"},
     "optim.hooks.accelerate_state": {"torch", "accelerate"},
+    "optim.optimizer": {"torch", "typing_extensions"},  # which torch requires
     "lightning": {"torch"},
     "lightning.framework": {"lightning"},
     "pytorch_lightning.framework": {"pytorch_lightning", "lightning_fabric"},

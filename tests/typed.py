@@ -12,6 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LIST = ROOT / "tests" / "untyped.txt"
+CALLS = "tests/typed_calls.py"  # uses the public API, rightly and wrongly
 FOLDERS = ("mpitrain", "jobs", "native", "docs")
 
 
@@ -29,7 +30,7 @@ def main() -> int:
     }
     files = typed(sources, set(LIST.read_text().split()))
     return subprocess.run(
-        [sys.executable, "-m", "mypy", *files, __file__], cwd=ROOT, check=False
+        [sys.executable, "-m", "mypy", *files, __file__, CALLS], cwd=ROOT, check=False
     ).returncode
 
 

@@ -98,6 +98,12 @@ class Compressor(Codec, Protocol):
     talk: Callable[[Any, Tensor, Residual, Segments, RankContext], ExchangeSteps]
 
 
+class CompressorLike(Protocol):
+    """Any `Compressor`. With `unit` here, pyright would reject those that make it a ClassVar."""
+
+    def talk(self, *args: Any, **kwargs: Any) -> object: ...
+
+
 class CompressorTraits(Traits):
     """What a compressor may declare, each as an attribute or a method of that name."""
 

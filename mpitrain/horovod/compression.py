@@ -1,10 +1,15 @@
 """Horovod's tensor compressors."""
 
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
 from mpitrain.errors import UsageError
+
+
+class TensorCompressor(Protocol):
+    def compress(self, tensor: torch.Tensor, /) -> Any: ...
+    def decompress(self, tensor: torch.Tensor, ctx: Any, /) -> Any: ...
 
 
 class NoneCompressor:

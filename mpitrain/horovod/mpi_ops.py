@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from mpitrain.errors import UsageError
-from mpitrain.horovod.compression import Compression, check_compression
+from mpitrain.horovod.compression import Compression, TensorCompressor, check_compression
 from mpitrain.horovod.negotiation import OPS, Handle, OpRequest
 from mpitrain.horovod.process_sets import ProcessSet
 from mpitrain.horovod.process_sets import global_process_set as WORLD  # the default everywhere
@@ -67,7 +67,7 @@ def grouped_allreduce(
     tensors: Sequence[Tensor],
     average: bool | None = None,
     name: str | None = None,
-    compression: Any = Compression.none,
+    compression: TensorCompressor = Compression.none,
     op: str | None = None,
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
@@ -266,7 +266,7 @@ def grouped_reducescatter_async(
 def grouped_reducescatter(
     tensors: Sequence[Tensor],
     name: str | None = None,
-    compression: Any = Compression.none,
+    compression: TensorCompressor = Compression.none,
     op: str = Average,
     process_set: ProcessSet = WORLD,
     prescale_factor: float = 1.0,
@@ -347,7 +347,7 @@ def _differentiable(
     forward: Callable[..., list[Tensor]],
     backward: Callable[..., list[Tensor]],
     tensors: Sequence[Tensor],
-    compression: Any = Compression.none,
+    compression: TensorCompressor = Compression.none,
 ) -> list[Tensor]:
     """Apply `forward` to the compressed tensors, with `backward` as its derivative."""
     check_compression(compression)

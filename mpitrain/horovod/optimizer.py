@@ -10,7 +10,7 @@ import torch
 from mpitrain.comm.replicas import keeping_param_groups
 from mpitrain.errors import UsageError
 from mpitrain.horovod import mpi_ops
-from mpitrain.horovod.compression import Compression, check_compression
+from mpitrain.horovod.compression import Compression, TensorCompressor, check_compression
 from mpitrain.horovod.overlap import Overlap, split_buckets
 from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
 from mpitrain.optim.double_reduction import DoubleReduction
@@ -22,7 +22,7 @@ FUSION_BYTES = 64 << 20  # bytes of gradients per all-reduce that is not overlap
 def DistributedOptimizer(
     optimizer: torch.optim.Optimizer,
     named_parameters: Any = None,
-    compression: Any = Compression.none,
+    compression: TensorCompressor = Compression.none,
     backward_passes_per_step: int = 1,
     op: str = mpi_ops.Average,
     gradient_predivide_factor: float = 1.0,

@@ -23,12 +23,13 @@ from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data.worker_signals import protect_if_loader
 from mpitrain.errors import UsageError
-from mpitrain.optim.hooks.ddp import register_compression, register_synchronizer
-from mpitrain.optim.hooks.registered import RegisteredMethod
+from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
+from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.checks import within_job
+from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
 from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.torch_compat import module_metadata
 
@@ -95,8 +96,8 @@ class MPITrainStrategy(DDPStrategy):
 
     def __init__(
         self,
-        compressor: Any = None,
-        synchronizer: Any = None,
+        compressor: CompressorArgument = None,
+        synchronizer: SynchronizerArgument | None = None,
         *,
         experiment: Any = None,
         resume: bool = False,
@@ -114,7 +115,7 @@ class MPITrainStrategy(DDPStrategy):
         super().__init__(**kwargs)
         self.compressor, self.synchronizer, self.experiment = compressor, synchronizer, experiment
         self.resume = resume
-        self.method: RegisteredMethod | None = None
+        self.method: DDPState | FSDPState | None = None
         self._monitor: StopMonitor | None = None
         self._averaging: AveragingScope | None = None
         self._hooks: list[Callback] = []  # among the trainer's callbacks during `fit`
@@ -193,7 +194,7 @@ class MPITrainStrategy(DDPStrategy):
         self._settings = restart.describe(trainer)
         self._limits = restart.describe_limits(trainer)
 
-    def _register(self) -> RegisteredMethod | None:
+    def _register(self) -> DDPState | FSDPState | None:
         assert self.model is not None
         scaler = getattr(self.precision_plugin, "scaler", None)
         optimizers = list(self.optimizers)

@@ -2,12 +2,12 @@
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import ParamsT
 
 from mpitrain.optim.layerwise import (
     Batch,
     Group,
     LayerwiseOptimizer,
+    Params,
     bounded_norms,
     is_number,
     step_counter,
@@ -49,7 +49,7 @@ class LAMB(LayerwiseOptimizer):
 
     def __init__(
         self,
-        params: ParamsT,
+        params: Params,
         lr: float | Tensor = 1e-3,
         betas: tuple[float, float] = (0.9, 0.999),
         eps: float = 1e-6,

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import ParamsT
 
 from mpitrain.optim.layerwise import (
     Batch,
     Group,
     LayerwiseOptimizer,
+    Params,
     bounded_norms,
     is_number,
     trust_ratios,
@@ -52,7 +52,7 @@ class LARS(LayerwiseOptimizer):
 
     def __init__(
         self,
-        params: ParamsT,
+        params: Params,
         lr: float | Tensor = 1.0,
         momentum: float = 0.9,
         *,

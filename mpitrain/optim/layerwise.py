@@ -7,7 +7,7 @@ lets `updates/shardability` prove that the update can be split between tensors.
 import math
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from numbers import Real
 from typing import Any, NamedTuple
 
@@ -21,6 +21,7 @@ from mpitrain.errors import UsageError
 CPU_BATCH, DEVICE_BATCH = 1 << 16, 1 << 25
 
 Group = dict[str, Any]
+Params = Iterable[Any]  # with torch's ParamsT, mypy rejects a list of groups that differ in type
 
 
 class Batch(NamedTuple):

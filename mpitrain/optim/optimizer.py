@@ -13,10 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypedDict
 from weakref import WeakValueDictionary
 
 import torch
+from typing_extensions import Unpack
 
 from mpitrain import trace
 from mpitrain.comm import replicas
@@ -32,7 +33,7 @@ from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import stop_flag
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.optimizer_state import compare_state
-from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.optimizer_list import SAVE_PER_RANK, has_known_step
 from mpitrain.utils.protocols import Comm
@@ -40,6 +41,10 @@ from mpitrain.utils.torch_compat import to_cpu
 from mpitrain.utils.user_code import warn
 
 _wrappers: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary()  # by id
+
+
+class _NoKeywords(TypedDict):
+    """Lets type checkers reject what `**unknown` takes only to suggest the nearest name."""
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
@@ -100,13 +105,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
         schedule: str = "auto",
         algorithm: str = "auto",
         bucket_bytes: int | str = "auto",
-        compressor: Any = None,
-        synchronizer: Any = "bsp",
+        compressor: CompressorArgument = None,
+        synchronizer: SynchronizerArgument = "bsp",
         shard_state: bool | None = None,
         check_every: int = 0,
         buffers: str = "broadcast",
         scaler: torch.amp.GradScaler | None = None,
-        **unknown: object,
+        **unknown: Unpack[_NoKeywords],
     ) -> None:
         options: dict[str, Any] = {"schedule": schedule, "algorithm": algorithm}
         options.update(bucket_bytes=bucket_bytes, compressor=compressor, synchronizer=synchronizer)

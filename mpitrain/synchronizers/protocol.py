@@ -1,13 +1,14 @@
 """The interfaces of transports and synchronizers."""
 
-from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor
 
 from mpitrain.compressors import ByName, Compressor
+from mpitrain.compressors.protocol import CompressorLike
 from mpitrain.gradients.arena import Arena, Part
-from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
+from mpitrain.synchronizers.rounds import JobGroup, Tools
 from mpitrain.utils.protocols import Work
 from mpitrain.utils.traits import Trait, Traits
 
@@ -43,8 +44,15 @@ class Transport(Protocol):
 class Synchronizer(Protocol):
     """The options of a method, as a frozen value. For optional members see `SynchronizerTraits`."""
 
-    def rounds(self, tools: Tools) -> Rounds:
-        """Create the state of this method for an optimizer."""
+    def rounds(self, tools: Tools, /) -> object:
+        """Create the state of this method for an optimizer: a `Rounds`, or one with its members."""
+
+
+if TYPE_CHECKING:  # mypy takes a dict of names and objects for a dict[str, object]
+    CompressorArgument = str | CompressorLike | Mapping[str, object] | ByName | None
+    SynchronizerArgument = str | Synchronizer
+else:  # LightningCLI reads annotations, and builds any class of a YAML file only for `Any`
+    CompressorArgument = SynchronizerArgument = Any
 
 
 class SynchronizerTraits(Traits):

@@ -20,6 +20,7 @@ from mpitrain.checkpoint.experiment import check_name, note_result
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.synchronizers.checks import within_job
+from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
 from mpitrain.transformers.callback import Callback
 from mpitrain.transformers.checkpoints import uses_fsdp2
 from mpitrain.transformers.resume import plan_start
@@ -30,8 +31,8 @@ __all__ = ["train"]
 def train(
     trainer: Trainer,
     *,
-    compressor: Any = None,
-    synchronizer: Any = None,
+    compressor: CompressorArgument = None,
+    synchronizer: SynchronizerArgument | None = None,
     experiment: Any = None,
     resume_from_checkpoint: bool | str | Path | None = True,
     ignore_keys_for_eval: list[str] | None = None,

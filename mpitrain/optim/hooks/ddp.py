@@ -6,12 +6,13 @@ DDP keeps its own loop, and `ddp_hook` receives its gradient buckets.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, cast, overload
 
 import torch
 import torch.distributed as dist
 from torch.autograd.graph import get_gradient_edge
+from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -25,19 +26,42 @@ from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.optim.hooks.registered import RegisteredMethod, torch_optimizer
 from mpitrain.optim.options import Options
 from mpitrain.synchronizers.local_base import LocalRounds
-from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
 from mpitrain.utils import torch_compat
 from mpitrain.utils.dtensors import fsdp_modules
 
+if TYPE_CHECKING:
+    from torch.distributed.fsdp import FSDPModule
 
+    Sharded = FSDPModule | Sequence[Module]
+
+P = ParamSpec("P")
+
+
+class _Register(Protocol[P]):
+    """A register function. A plain model in a single process gets the members of a `DDPState`."""
+
+    @overload
+    def __call__(self, model: DistributedDataParallel, *a: P.args, **k: P.kwargs) -> DDPState: ...
+    @overload
+    def __call__(self, model: Sharded, *a: P.args, **k: P.kwargs) -> FSDPState: ...
+    @overload
+    def __call__(self, model: Module, *a: P.args, **k: P.kwargs) -> DDPState | FSDPState: ...
+
+
+def _overloaded(function: Callable[Concatenate[Any, P], Any]) -> _Register[P]:
+    return cast(Any, function)
+
+
+@_overloaded
 def register_compression(
     model: torch.nn.Module | Sequence[torch.nn.Module],
-    compressor: Any,
+    compressor: CompressorArgument,
     *,
     optimizer: Optimizer | Sequence[Optimizer] | None = None,
     scaler: torch.amp.GradScaler | None = None,
     replicas: dist.ProcessGroup | None = None,
-) -> RegisteredMethod:
+) -> DDPState | FSDPState:
     """Compress the gradients of a DDP or FSDP2 model, and send them while backward runs.
 
     All ranks must call it before the first backward. It works over any process group, and needs no
@@ -72,16 +96,17 @@ def register_compression(
     return _register(model, replicas, optimizer=optimizer, scaler=scaler, **method)
 
 
+@_overloaded
 def register_synchronizer(
     model: torch.nn.Module | Sequence[torch.nn.Module],
     optimizer: Optimizer | Sequence[Optimizer],
-    synchronizer: Any,
+    synchronizer: SynchronizerArgument,
     *,
-    compressor: Any = None,
+    compressor: CompressorArgument = None,
     scaler: torch.amp.GradScaler | None = None,
     replicas: dist.ProcessGroup | None = None,
     buffers: str | None = None,
-) -> RegisteredMethod:
+) -> DDPState | FSDPState:
     """Let a DDP or FSDP2 model take local steps: its replicas are averaged once per round.
 
     All ranks must call it before the first backward, and make the same number of steps. Evaluate
@@ -119,7 +144,7 @@ def register_synchronizer(
     return _register(model, replicas, optimizer=torch_optimizer(optimizer), scaler=scaler, **method)
 
 
-def _register(model: Any, replicas: Any, buffers: Any = None, **arguments: Any) -> RegisteredMethod:
+def _register(model: Any, replicas: Any, buffers: Any = None, **arguments: Any) -> Any:
     stages = model if isinstance(model, list | tuple) else [model]
     if any(map(fsdp_modules, stages)):
         if others := [stage for stage in stages if not fsdp_modules(stage)]:
