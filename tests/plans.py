@@ -141,6 +141,28 @@ CI = [  # after `make check` and TEST
     ),
 ]
 
+NOT_HOSTED = {"cluster", "slurm", "rdma"}  # .github/workflows/ci.yml says why
+
+
+def hosted_job(suite):
+    """Return the job of the hosted workflow that runs a suite of CI, or None."""
+    if suite.name in NOT_HOSTED:
+        return None
+    if SIMULATED in suite.command.line:  # only one job installs torch for CUDA
+        return "hosted-gpus"
+    return "hosted-commands" if suite.name == "system" else "hosted-library"
+
+
+def hosted_plan(job):
+    """Return a job's share of CI, without the stages' limits: a runner's speed is not known."""
+    return [
+        Stage(*(suite for suite in stage.suites if hosted_job(suite) == job), ranks=stage.ranks)
+        for stage in CI
+    ]
+
+
+HOSTED = {job: hosted_plan(job) for job in ("hosted-commands", "hosted-gpus", "hosted-library")}
+
 COVERAGE = [  # the quick and long tests that need no root, with this environment's MPI
     Stage(
         Suite("pure", "not rare"),
@@ -208,4 +230,5 @@ PARTS = {  # of `make test-all`
     ],
     "all-faults": [Stage(Suite("torture"))],
 }
-PLANS = {"test": TEST, "ci": CI, "coverage": COVERAGE, "all": sum(PARTS.values(), []), **PARTS}
+PLANS = {"test": TEST, "ci": CI, "coverage": COVERAGE, "all": sum(PARTS.values(), [])}
+PLANS |= PARTS | HOSTED

@@ -50,6 +50,18 @@ def test_the_time_limits_of_ci_leave_time_for_its_summary():
     assert stages <= limits[".venv/bin/python tests/run.py ci"]
 
 
+def test_the_hosted_workflow_leaves_out_only_the_suites_that_need_a_debian_machine():
+    workflow = (plans.ROOT / ".github" / "workflows" / "ci.yml").read_text()
+    jobs = re.search(r"plan: \[(.*)\]", workflow)[1].split(", ")
+    hosted = [suite for job in jobs for stage in plans.PLANS[job] for suite in stage.suites]
+    left_out = {suite for stage in plans.CI for suite in stage.suites} - set(hosted)
+    assert {suite.name for suite in left_out} == {"cluster", "slurm", "rdma"}
+    assert len(hosted) == len(set(hosted))
+    commands = re.findall(r"run: make (.*)", workflow)
+    assert {"--jobs=2 check", "test MPI=${{ matrix.mpi }}", "test-newest"} <= set(commands)
+    assert "test SUITES=${{ matrix.plan }}" in commands
+
+
 @pytest.mark.parametrize("failing, goes_on", [("check", False), ("test", True)])
 def test_ci_stops_after_a_failed_check_but_not_after_failed_tests(tmp_path, failing, goes_on):
     shutil.copytree(plans.ROOT / ".ci", tmp_path / ".ci")
