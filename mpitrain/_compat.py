@@ -512,7 +512,7 @@ RENAMED = {
     "without_memory=wrapper_subclass refuse_address=forbid_data_ptr "
     "compiler_of_frames=eval_frame_callback uncompiled=disable_dynamo "
     "leave_alone=skip_code leave_all_alone=skip_methods profiling=profiler_enabled "
-    "saving=called_from_checkpoint record=begin_record",
+    "saving=called_from_checkpoint record=begin_record ATTRIBUTES=utils.private_names:FEATURES",
 }
 
 # Module, by its name today: "Old=New" for classes. They apply under all its released names.

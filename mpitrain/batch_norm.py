@@ -13,7 +13,8 @@ from torch.nn import functional
 
 from mpitrain.comm.world import current
 from mpitrain.errors import UsageError
-from mpitrain.utils.torch_compat import AnyBatchNorm
+from mpitrain.utils.private_names import require
+from mpitrain.utils.torch_compat import BATCH_NORM, AnyBatchNorm
 
 STATISTICS, GRADIENT = "batch norm statistics", "batch norm gradient"
 
@@ -33,6 +34,7 @@ class SyncBatchNorm(AnyBatchNorm):
 
     def __init__(self, num_features, eps=1e-5, momentum=0.1, affine=True, track_running_stats=True,
                  device=None, dtype=None, ranks=None):
+        require(BATCH_NORM)
         super().__init__(num_features, eps, momentum, affine, track_running_stats,
                          device=device, dtype=dtype)
         self._ranks = ranks or Ranks(current())
@@ -50,6 +52,7 @@ class SyncBatchNorm(AnyBatchNorm):
 
     @classmethod
     def _converted(cls, module, ranks):
+        require(BATCH_NORM)
         if isinstance(module, AnyBatchNorm):
             return cls._like(module, ranks)
         for name, child in module.named_children():

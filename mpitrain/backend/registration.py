@@ -209,7 +209,10 @@ def _create_group(name: str, ranks: list[int], timeout: timedelta | None) -> Any
     launch.load_mpi(timeout=_seconds(timeout))  # else the import starts MPI, without deadlines
     from mpitrain.backend import members
     from mpitrain.backend.process_group import RankSetGroup
+    from mpitrain.utils import private_names, torch_compat
 
+    private_names.require(torch_compat.BACKEND)
+    private_names.is_available(torch_compat.RARE_CALLS)
     _wrap_gloo_only_functions()
     if trace.started():  # by mpitrain.init(trace=...)
         _trace_ddp_models()

@@ -249,7 +249,7 @@ class Future(torch.futures.Future):  # type: ignore[type-arg]
         def unwrap(_: object) -> None:
             raise error
 
-        self._set_unwrap_func(unwrap)
+        torch_compat.set_unwrap_func(self, unwrap)
         self.set_result(FailedTensor(error))
 
 
@@ -260,7 +260,7 @@ class FailedTensor(torch.Tensor):
     """
 
     error: Exception
-    __torch_function__ = torch_compat.disabled_torch_function  # type: ignore[assignment]
+    __torch_function__ = torch_compat.disabled_torch_function
 
     def __new__(cls, error: Exception) -> "FailedTensor":
         failed: Any = torch_compat.wrapper_subclass(cls, (1,), device=torch.device("cpu"))

@@ -5,7 +5,6 @@ Checkpoints announce themselves: see `checkpoint.agree`.
 """
 
 import contextlib
-import sys
 import weakref
 
 _told = weakref.WeakKeyDictionary()  # Communicator: what torch.compile calls for it
@@ -34,8 +33,10 @@ class FirstStep:
 
 def announce_compilations(comm):
     """Announce on `comm` what torch.compile does from here on, if it is in use. Local."""
-    callbacks = sys.modules.get("torch._dynamo.callback")
-    if callbacks is None or _told.get(comm) in callbacks.callback_handler.start_callbacks:
+    from mpitrain.utils.torch_compat import compile_callbacks
+
+    callbacks = compile_callbacks()
+    if callbacks is None or _told.get(comm) in callbacks.start_callbacks:
         return  # torch._dynamo.reset() forgets it
     known, running = weakref.ref(comm), contextlib.ExitStack()
 
@@ -44,5 +45,5 @@ def announce_compilations(comm):
             running.enter_context(known().announce("a compilation"))
 
     _told[comm] = begin
-    callbacks.callback_handler.register_start_callback(begin)
-    callbacks.callback_handler.register_end_callback(lambda _: running.close())
+    callbacks.register_start_callback(begin)
+    callbacks.register_end_callback(lambda _: running.close())

@@ -17,6 +17,7 @@ from torch.autograd import Function
 
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.errors import UsageError
+from mpitrain.utils.torch_compat import base_of
 
 if TYPE_CHECKING:
     from mpitrain.comm.communicator import Communicator
@@ -34,7 +35,7 @@ def needs_grad(x: object, in_place: bool) -> bool:
     """Return whether autograd must record a collective on `x`."""
     if not (isinstance(x, Tensor) and x.requires_grad and torch.is_grad_enabled()):
         return False
-    return not in_place or not (x.is_leaf or (x._base is not None and x._base.is_leaf))
+    return not in_place or not (x.is_leaf or getattr(base_of(x), "is_leaf", False))
 
 
 def all_reduce(comm: Communicator, x: Any, op: str, algorithm: str, async_op: bool) -> Any:

@@ -21,7 +21,7 @@ _lock = threading.Lock()  # Python must not end while the thread is in torch
 
 
 def note_groups() -> None:
-    if "torch" in sys.modules:
+    if "torch" in sys.modules and sys.modules["torch"].distributed.is_available():
         from mpitrain.utils.torch_compat import gloo_groups
 
         groups.update(gloo_groups())

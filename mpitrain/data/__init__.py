@@ -55,6 +55,7 @@ from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
 from mpitrain.data.weights import SampleWeights, check_digest
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.utils.torch_compat import DATASET
 
 ORDER = 1  # the version of `permuted`; a checkpoint of another order cannot continue in mid-epoch
 EXPLICIT = ("loop with `for epoch in sampler.epochs(n):` and `for index, batch in "
@@ -244,7 +245,7 @@ class Sampler(torch.utils.data.Sampler):
                 self._generator = torch.get_rng_state()
             return self._indices(*self._begun)
         new = EpochIterator(self, sys._getframe(1))
-        self._note((new.loader or {}).get("_dataset"))
+        self._note((new.loader or {}).get(DATASET))
         if self._pending and not self._numbers:  # it counts epochs itself, by those that were read
             self._epoch, self._start = self._epoch + 1, 0
             self._pending = self._resumed = False

@@ -41,6 +41,9 @@ from itertools import accumulate
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
+from mpitrain.utils import private_names, torch_compat
+from mpitrain.utils.torch_compat import NEXT_DATA, NUM_YIELDED, SAMPLER_ITER
+
 INSTALLED = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 VARIABLES = ("FAST", "NAME", "GLOBAL", "DEREF")
 PLAIN = (int, float, str, type(None))  # no call changes such a value
@@ -153,14 +156,14 @@ class EpochIterator:
             return self.told
         if self.loader is None:
             return self.asked
-        return self.loader.get("_num_yielded", 0) if self.is_in_use() else 0
+        return self.loader.get(NUM_YIELDED, 0) if self.is_in_use() else 0
 
     def replaced_by(self, other: EpochIterator) -> bool:
         """A loader with workers makes two iterators and uses only the second."""
         return not self.tried and self.loader is not None and self.loader is other.loader
 
     def is_in_use(self) -> bool:
-        return self.loader is None or self.loader.get("_sampler_iter") is self
+        return self.loader is None or self.loader.get(SAMPLER_ITER) is self
 
     def has_exited(self, previous_ended: bool) -> bool:
         """After the last batch, say whether the program has reached the code after the loop."""
@@ -209,17 +212,18 @@ def _watch_loader(frame: FrameType) -> dict[str, Any] | None:
     holding them keeps no worker process alive. `_next_data` is wrapped to see the last batch,
     which workers have prefetched from the Sampler earlier.
     """
+    private_names.require(torch_compat.LOADERS)
     loader: Any = frame.f_locals.get("self")
     if not type(loader).__name__.endswith("DataLoaderIter"):
         return None
-    if hasattr(type(loader), "_next_data") and "_next_data" not in vars(loader):
+    if hasattr(type(loader), NEXT_DATA) and NEXT_DATA not in vars(loader):
         loader_ref: Callable[[], Any] = weakref.ref(loader)
 
         def next_data() -> Any:
             loader = loader_ref()
-            current: Any = vars(loader).get("_sampler_iter")
+            current: Any = vars(loader).get(SAMPLER_ITER)
             try:
-                data = type(loader)._next_data(loader)
+                data = getattr(type(loader), NEXT_DATA)(loader)
             except StopIteration:
                 if isinstance(current, EpochIterator):
                     current.ended = True
@@ -229,7 +233,7 @@ def _watch_loader(frame: FrameType) -> dict[str, Any] | None:
                 current.note_last_batch(sys._getframe(2))
             return data
 
-        loader._next_data = next_data
+        setattr(loader, NEXT_DATA, next_data)
     attributes: dict[str, Any] = vars(loader)
     return attributes
 
@@ -273,7 +277,7 @@ class SchedulerTracker:
         self._counts = (
             scheduler
             if hasattr(scheduler, "last_epoch")
-            else next(iter(getattr(scheduler, "_schedulers", ())), None)
+            else next(iter(torch_compat.chained_schedulers(scheduler)), None)
         )
         self._began: list[Any] | None = None  # its counters when the last loop began
 
@@ -304,7 +308,7 @@ class SchedulerTracker:
         """Silence torch's step-order warning: the optimizer stepped before the save."""
         optimizer = getattr(self._counts, "optimizer", None)
         if optimizer is not None:
-            optimizer._opt_called = True
+            torch_compat.mark_stepped(optimizer)
         self._loaded = [float(group["lr"]) for group in self._groups()]
 
     def catch_up(self) -> None:

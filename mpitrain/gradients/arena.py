@@ -27,6 +27,7 @@ import torch
 
 from mpitrain.executors.runners import regions
 from mpitrain.executors.runners.storage import retained
+from mpitrain.utils.torch_compat import storage_id
 
 ALIGN = 64  # bytes: a cache line, and the widest vector register
 BUCKET_BYTES = 25 << 20  # of the middle buckets, until tuning measures better
@@ -322,7 +323,7 @@ def forms(params):
 
 def place_of(tensor):
     """Return a number that tensors share whose memory is of one allocation."""
-    return tensor.untyped_storage()._cdata
+    return storage_id(tensor.untyped_storage())
 
 
 def nbytes_of(param, code=None):

@@ -20,13 +20,14 @@ from torch.nn import Parameter
 
 from mpitrain.gradients import left_behind
 from mpitrain.utils import torch_compat
+from mpitrain.utils.torch_compat import COMPILED_CALL, PARAMETERS
 
 _waits = {}  # id of a parameter under way -> the Waiter that brings it, and holds it
 
 _FREE = frozenset({*(getattr(torch.Tensor, name).__get__ for name in (
     "shape", "dtype", "device", "layout", "ndim", "requires_grad", "is_leaf", "grad", "grad_fn",
-    "is_sparse", "is_cpu", "is_cuda", "is_meta", "is_quantized", "itemsize", "nbytes", "_version",
-    "_backward_hooks", "_post_accumulate_grad_hooks")),
+    "is_sparse", "is_cpu", "is_cuda", "is_meta", "is_quantized", "itemsize", "nbytes",
+    *torch_compat.TENSOR_METADATA) if hasattr(torch.Tensor, name)),
     torch.Tensor.grad.__set__, torch.Tensor.requires_grad.__set__,
     torch.Tensor.size, torch.Tensor.dim, torch.Tensor.stride, torch.Tensor.numel,
     torch.Tensor.is_floating_point, torch.Tensor.is_complex, torch.Tensor.element_size,
@@ -151,20 +152,20 @@ class Watch:
         for handle in self._handles:
             handle.remove()
         for module in self._groups:
-            compiled = module.__dict__.get("_compiled_call_impl")
+            compiled = module.__dict__.get(COMPILED_CALL)
             if isinstance(compiled, _FromOutside):
-                module._compiled_call_impl = compiled.call
+                setattr(module, COMPILED_CALL, compiled.call)
 
     def send(self):
         """Note that parameters are under way again."""
         for module, group in self._groups.items():
-            compiled = module.__dict__.get("_compiled_call_impl")  # by module.compile()
+            compiled = module.__dict__.get(COMPILED_CALL)  # by module.compile()
             if compiled is not None and not isinstance(compiled, _FromOutside):
-                module._compiled_call_impl = _FromOutside(compiled, group)
+                setattr(module, COMPILED_CALL, _FromOutside(compiled, group))
             if group.at_once:
                 group.wait()
-            elif module._parameters:
-                _change(module._parameters)
+            elif table := getattr(module, PARAMETERS):
+                _change(table)
 
 
 class _Group:

@@ -51,7 +51,7 @@ class Buffers:
             work.wait()
             pairs = flatten.split(flat, [buffer.data for buffer in buffers])
             for buffer, (data, value) in zip(buffers, pairs, strict=True):
-                if buffer._use_count() == 1:  # type: ignore[attr-defined]
+                if torch_compat.use_count(buffer) == 1:
                     data.copy_(value)
                 elif not torch.equal(data, value):
                     self._deferred.append((data, data.clone(), value))

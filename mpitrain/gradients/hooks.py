@@ -14,13 +14,15 @@ import sys
 
 import torch
 
-from mpitrain.utils.torch_compat import RUN_BACKWARD, current_graph_task_id, queue_callback
+from mpitrain.utils.private_names import require
+from mpitrain.utils.torch_compat import OVERLAP, RUN_BACKWARD, current_graph_task_id, queue_callback
 
 
 class Hooks:
     """The hooks on `params`."""
 
     def __init__(self, params):
+        require(OVERLAP)
         self._params = params
         self._gradients = None  # what they feed while they are attached
         self._handles = []

@@ -17,9 +17,10 @@ from weakref import ref
 
 import torch
 
+from mpitrain.utils import torch_compat
 from mpitrain.utils.torch_compat import disable_dynamo, eval_frame_callback, skip_code
 
-_HOOKS = ("_forward_pre_hooks", "_forward_hooks")
+_HOOKS = torch_compat.FORWARD_HOOKS
 
 
 def before(module, function, beside=None):
@@ -114,7 +115,8 @@ def _scriptable(module):
             hook.beside(module, ())
     plain = object.__new__(type(module))  # copy.copy would refuse a parametrized module
     vars(plain).update(_attributes(module))
-    plain.__dict__["_modules"] = dict(plain._modules)  # torch puts what it compiles there
+    children = torch_compat.CHILDREN
+    vars(plain)[children] = dict(vars(plain)[children])  # torch puts what it compiles there
     own = getattr(plain, "__prepare_scriptable__", None)
     return plain if own is None else own()
 

@@ -30,7 +30,7 @@ from mpitrain.gradients.bucket_assignment.learning import Learning
 from mpitrain.gradients.bucket_assignment.remembered import Remembered, spans
 from mpitrain.gradients.pending import Pending
 from mpitrain.gradients.schedule import TABLE
-from mpitrain.utils.torch_compat import storage_use_count
+from mpitrain.utils.torch_compat import storage_use_count, version_of
 
 if TYPE_CHECKING:
     from mpitrain.executors.engine.control import Control
@@ -331,7 +331,7 @@ class ChangeTracker:
 
     def note(self) -> None:
         """Record the current gradients as needing no reduction. Local."""
-        self._versions = [(tensor, tensor._version) for tensor in self._tensors()]
+        self._versions = [(tensor, version_of(tensor)) for tensor in self._tensors()]
 
     def unchanged_on_all_ranks(self) -> bool:
         """Collective, except inside join(), where it returns False."""
@@ -346,7 +346,7 @@ class ChangeTracker:
         known = {id(tensor) for tensor, _ in self._versions}
         grads = ((slot, slot.param.grad) for slot in self._gradients.slots if slot is not None)
         return (
-            any(tensor._version != version for tensor, version in self._versions)
+            any(version_of(tensor) != version for tensor, version in self._versions)
             or any(id(tensor) not in known for tensor in self._tensors())
             or any(not (g is None or type(g) is Pending or slot.holds(g)) for slot, g in grads)
         )

@@ -13,27 +13,27 @@ from typing import Any
 
 from torch.serialization import get_unsafe_globals_in_checkpoint
 
-from .framework import TorchCheckpointIO, _SubprocessScriptLauncher, get_filesystem, rank_zero_warn
+from . import internals
+from .framework import TorchCheckpointIO, get_filesystem, rank_zero_warn
 from .history import find_newest, is_truncated, read_history
 from .restart import savers
 
 PATH_TYPES = (PosixPath, PurePosixPath)  # harmless to unpickle, but not on torch's list
 
 
-class Launcher(_SubprocessScriptLauncher):
-    """Lets the strategy choose `ckpt_path`. No other part of a strategy gets `fit`'s arguments."""
+def launch(
+    launcher: Any, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any
+) -> Any:
+    """Let the strategy choose `ckpt_path`. Only its launcher gets the arguments of `fit`."""
 
-    def launch(
-        self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any
-    ) -> Any:
-        def run() -> Any:
-            call = inspect.signature(function).bind(*args, **kwargs)
-            if trainer is not None and trainer.state.fn == "fit" and "ckpt_path" in call.arguments:
-                given = call.arguments["ckpt_path"], call.arguments.get("weights_only")
-                call.arguments["ckpt_path"] = trainer.strategy._choose_checkpoint(trainer, *given)
-            return function(*call.args, **call.kwargs)
+    def run() -> Any:
+        call = inspect.signature(function).bind(*args, **kwargs)
+        if trainer is not None and trainer.state.fn == "fit" and "ckpt_path" in call.arguments:
+            given = call.arguments["ckpt_path"], call.arguments.get("weights_only")
+            call.arguments["ckpt_path"] = trainer.strategy._choose_checkpoint(trainer, *given)
+        return function(*call.args, **call.kwargs)
 
-        return super().launch(run, trainer=trainer)
+    return type(launcher).launch(launcher, run, trainer=trainer)
 
 
 def find_last(trainer: Any, weights_only: bool | None, stopped: str) -> str:
@@ -66,9 +66,7 @@ def find_last(trainer: Any, weights_only: bool | None, stopped: str) -> str:
     ours = find_newest(root, is_of_this_run)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that there is none
-        theirs = trainer._checkpoint_connector._parse_ckpt_path(
-            trainer.state.fn, "last", True, True
-        )
+        theirs = internals.resolve_last(trainer)
     if ours and theirs and not is_truncated(theirs):  # another strategy may have continued the run
         return str(max(ours, theirs, key=lambda path: get_filesystem(path).modified(path)))
     return ours or "last"
@@ -78,7 +76,7 @@ def _default_folder(trainer: Any) -> str:
     """Return the folder below which a `ModelCheckpoint` without `dirpath` saves in every start."""
     if (logger := trainer.logger) is None:
         return os.path.join(trainer.default_root_dir, "checkpoints")
-    version = "" if getattr(logger, "_version", "") is None else logger.version  # None: the next
+    version = "" if internals.takes_next_version(logger) else logger.version
     version = version if isinstance(version, str) else f"version_{version}"
     return os.path.join(logger.save_dir or trainer.default_root_dir, str(logger.name), version)
 

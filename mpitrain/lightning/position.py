@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
+from . import internals
 from .framework import PACKAGE, Callback, callbacks, is_overridden, rank_zero_warn
 
 COUNTERS = ("ready", "started", "processed", "completed")
@@ -38,13 +39,12 @@ def validation_is_due(trainer: Any) -> bool:
 
 def describe_epoch(trainer: Any) -> dict[str, Any]:
     """Return what `LoopPosition` needs beyond Lightning's own checkpoint. Collective."""
-    logged = trainer.fit_loop.epoch_loop._results.values()  # no public name tells `on_epoch`
     metrics = trainer.callback_metrics.items()
     return {
         "batches": trainer.num_training_batches,
         "at_limit": trainer.should_stop or 0 <= trainer.max_steps <= trainer.global_step,
         "metrics": {name: x.detach() for name, x in metrics if isinstance(x, Tensor)},
-        "epoch_metrics": [result.meta.name for result in logged if result.meta.on_epoch],
+        "epoch_metrics": internals.epoch_metrics(trainer),
     }
 
 
@@ -148,9 +148,7 @@ class LoopPosition:
             trainer.training = True
         if self._last or not due:  # else Lightning does this itself
             self._step_plateau("step")
-            state = loop.on_save_checkpoint()
-            state["_batches_that_stepped"] += 1  # the loggers' step
-            loop.on_load_checkpoint(state)
+            internals.advance_logger_step(trainer)
 
     def _finish_epoch(self) -> None:
         trainer, loop = self._trainer, self._trainer.fit_loop

@@ -14,6 +14,7 @@ from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.optim.options import resolve_method
 
+from . import internals
 from .framework import CombinedLoader, DistributedSamplerWrapper, callbacks, rank_zero_warn
 from .loaders import PositionedLoader
 from .position import is_builtin
@@ -34,7 +35,8 @@ def savers(trainer: Any) -> list[callbacks.ModelCheckpoint]:
 
 def is_tuning(trainer: Any) -> bool:
     """Return whether this `fit` is that of `Tuner.lr_find`."""
-    return any(type(x) is callbacks.LearningRateFinder and x._early_exit for x in trainer.callbacks)
+    finders = [x for x in trainer.callbacks if type(x) is callbacks.LearningRateFinder]
+    return any(map(internals.exits_early, finders))
 
 
 def describe(trainer: Any) -> Experiment:
@@ -65,7 +67,7 @@ def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None
         dataset, batcher = (attribute(loader, x, None) for x in ("dataset", "batch_sampler"))
         sampler: Any = attribute(loader if batcher is None else batcher, "sampler", batcher)
         if type(sampler) is DistributedSamplerWrapper:
-            sampler = getattr(sampler.dataset, "_sampler", None)
+            sampler = internals.wrapped_sampler(sampler)
         if type(sampler) in INDEX_LISTS:
             sampler = data.SubsetRandomSampler(sampler)
         name, length = f"training dataset {index}", None
@@ -141,7 +143,7 @@ def prepare_callbacks(trainer: Any, checkpoint: Mapping[str, Any], defaults: lis
         if not isinstance(callback, callbacks.ModelCheckpoint):
             continue
         if not (callback.every_n_epochs or callback.monitor):  # or it saves this step again
-            callback._last_global_step_saved = checkpoint["global_step"]
+            internals.mark_saved(callback, checkpoint["global_step"])
         old, new = (PurePath(path or "") for path in (state.get("dirpath"), callback.dirpath))
         if callback in defaults and trainer.loggers and old.parent.parent == new.parent.parent:
             callback.dirpath = state["dirpath"]

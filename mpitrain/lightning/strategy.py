@@ -11,6 +11,7 @@ import signal
 import time
 import warnings
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -22,7 +23,7 @@ from mpitrain.checkpoint.experiment import check_name, note_requeue, note_result
 from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data.worker_signals import protect_if_loader
-from mpitrain.errors import UsageError
+from mpitrain.errors import NotInThisVersion, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.runtime import launch, steps
@@ -33,7 +34,7 @@ from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgu
 from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.torch_compat import module_metadata
 
-from . import loading, restart
+from . import internals, loading, restart
 from .averaging import AveragingScope
 from .framework import (
     PACKAGE,
@@ -130,6 +131,7 @@ class MPITrainStrategy(DDPStrategy):
         self._accumulation = 1  # before hooks change it
         self._records_end = False  # a program that uses no checkpoints gets none
         self._checks_saves = False  # whether the next start could read them
+        self._has_chosen = False  # whether Lightning has let us choose a checkpoint
         self._saved_at: tuple[int, int, bool] | None = None  # `_progress` at the last save
         self._trained: dict[str, torch.Tensor] = {}  # the weights before `on_train_end`
         self._method_state: dict[str, Any] | None = None  # of the save in progress
@@ -151,10 +153,13 @@ class MPITrainStrategy(DDPStrategy):
 
     # -- setup and teardown ----------------------------------------------------------------------
 
-    def _configure_launcher(self) -> None:
-        assert self.cluster_environment is not None
-        layout = self.num_processes, self.num_nodes
-        self._launcher = loading.Launcher(self.cluster_environment, *layout)
+    @property
+    def launcher(self) -> Any:
+        """Lightning's launcher, which lets this strategy choose the checkpoint."""
+        launcher: Any = super().launcher
+        if launcher is not None:
+            launcher.launch = partial(loading.launch, launcher)
+        return launcher
 
     def set_world_ranks(self) -> None:
         """Take `devices` and `num_nodes` from the launcher, unless they fit its ranks."""
@@ -182,6 +187,12 @@ class MPITrainStrategy(DDPStrategy):
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
+        if self.resume and not self._has_chosen:
+            raise NotInThisVersion(
+                f"resume=True does not work with this version of {PACKAGE}, which passes no "
+                "ckpt_path to the launcher: leave it out, and give fit "
+                "ckpt_path=last_checkpoint(trainer)"
+            )
         polling.active = True  # or the launcher's signals would reach Lightning's handlers
         first, last = self._hooks = [_BeforeCallbacks(), _AfterCallbacks()]
         trainer.callbacks = [first, *trainer.callbacks, last]
@@ -433,7 +444,7 @@ class MPITrainStrategy(DDPStrategy):
 
     def _choose_checkpoint(self, trainer: Any, path: Any, weights_only: bool | None) -> Any:
         """Return the `ckpt_path` for a `fit` that was called with `path`. Collective."""
-        self._checks_saves = weights_only is not False
+        self._checks_saves, self._has_chosen = weights_only is not False, True
         if (
             not (self.resume or path == "last")
             or trainer.fast_dev_run
@@ -442,7 +453,7 @@ class MPITrainStrategy(DDPStrategy):
             return path
         super().setup_environment()  # for the broadcasts: rank 0 alone searches
         self._records_end, root, searches = True, trainer.default_root_dir, self.is_global_zero
-        named = path or (trainer._checkpoint_connector._user_managed and trainer.ckpt_path)
+        named = path or internals.assigned_path(trainer)
         if self.resume and (not named or path == "last"):
             self._newest = self.broadcast(last_checkpoint(trainer) if searches else None)
             return self._newest or path

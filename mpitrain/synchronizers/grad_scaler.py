@@ -14,6 +14,8 @@ import torch
 
 from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils.private_names import require
+from mpitrain.utils.torch_compat import SCALING, growth_tracker_of, scale_of, scaler_states
 from mpitrain.utils.user_code import warn
 
 # For each scaler: its per-optimizer states of this step, and the scale of this step's losses. After
@@ -28,6 +30,8 @@ class LossScale:
 
     def unscale(self, params: Iterable[torch.Tensor], attributes: dict[str, Any]) -> bool:
         """Unscale the gradients; return False on overflow. `attributes` are the optimizer's."""
+        if self._schedulers.scaler is not None:
+            require(SCALING)
         if "found_inf" not in attributes:
             return True
         scaler = self._schedulers.active_scaler()
@@ -50,20 +54,20 @@ class LossScale:
     def status(self) -> tuple[float, float, float]:
         """Return `scale`, `growth_tracker` and `overflow` of `RankStatus`."""
         scaler = self._scaler()
-        if scaler is None or scaler._scale is None:
+        if scaler is None or scale_of(scaler) is None:
             return 0.0, 0.0, 0.0
         overflow = max((flag.item() for flag in _overflow_flags(scaler)), default=0.0)
-        return scaler._scale.item(), scaler._growth_tracker.item(), overflow
+        return scale_of(scaler).item(), growth_tracker_of(scaler).item(), overflow
 
     def align(self, summary: Summary) -> None:
         """Give the scaler the state that all ranks continue with. Local."""
         scaler = self._scaler()
-        if scaler is None or scaler._scale is None or not summary.scale:
+        if scaler is None or scale_of(scaler) is None or not summary.scale:
             return
-        if states := scaler._per_optimizer_states:
-            _step_scales[scaler] = states, _step_scale(scaler, scaler._scale.item())
-        scaler._scale.fill_(summary.scale)
-        scaler._growth_tracker.fill_(summary.growth_tracker)
+        if states := scaler_states(scaler):
+            _step_scales[scaler] = states, _step_scale(scaler, scale_of(scaler).item())
+        scale_of(scaler).fill_(summary.scale)
+        growth_tracker_of(scaler).fill_(summary.growth_tracker)
         if summary.overflow:
             for flag in _overflow_flags(scaler):
                 flag.fill_(1.0)
@@ -73,9 +77,9 @@ def _step_scale(scaler: torch.amp.GradScaler | None, current: float) -> float:
     if scaler is None or scaler not in _step_scales:
         return current
     states, scale = _step_scales[scaler]
-    return scale if states is scaler._per_optimizer_states else current
+    return scale if states is scaler_states(scaler) else current
 
 
 def _overflow_flags(scaler: torch.amp.GradScaler) -> list[torch.Tensor]:
-    states = scaler._per_optimizer_states.values()
+    states = scaler_states(scaler).values()
     return [flag for state in states for flag in state["found_inf_per_device"].values()]

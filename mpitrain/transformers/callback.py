@@ -31,15 +31,16 @@ from mpitrain.optim.hooks.ddp import register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption.lifecycle import REQUEUE
-from mpitrain.transformers import checkpoints
+from mpitrain.transformers import checkpoints, internals
 from mpitrain.transformers.resume import Start, export_state, restore_state, say, stream_position
 from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import reshard, shard_of
+from mpitrain.utils.private_names import is_available, require
 from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
 
 LOADER_METHODS = "get_train_dataloader", "get_eval_dataloader", "get_test_dataloader"
-WEIGHT_METHODS = "_load_from_checkpoint", "_load_best_model"
+WEIGHT_METHODS = internals.LOAD_MODEL, internals.LOAD_BEST_MODEL
 
 
 class _NothingToTrain(Exception):
@@ -68,9 +69,12 @@ class Callback(TrainerCallback):
         trainer.callback_handler.callbacks.insert(0, _FirstCallback(trainer, self))
         for name in LOADER_METHODS:  # no event comes between an evaluation's loader and its workers
             setattr(trainer, name, partial(_protected_loader, getattr(trainer, name)))
+        if not is_available(internals.RESUMING):
+            return
         for name in () if trainer.is_fsdp_enabled else WEIGHT_METHODS:
             setattr(trainer, name, partial(_load_renamed, trainer, getattr(trainer, name)))
-        trainer._init_training_state = partial(self._find_position, trainer._init_training_state)
+        load_state = getattr(trainer, internals.LOAD_STATE)
+        setattr(trainer, internals.LOAD_STATE, partial(self._find_position, load_state))
 
     def _find_position(self, load_state: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Return the epoch and the batches to skip. Trainer assumes a stream's first pass."""
@@ -90,6 +94,7 @@ class Callback(TrainerCallback):
         trainer, saved = self._trainer, start.saved
         self._start = start
         if saved:
+            require(internals.RESUMING)
             say(trainer, f"resuming from {saved.folder}")
         try:
             with self._evaluation, self._overrides:
@@ -118,7 +123,7 @@ class Callback(TrainerCallback):
         say(trainer, f"{text}; resume_from_checkpoint=False starts a new run")
         metrics = final_metrics or {"train_loss": 0.0, "train_runtime": 0.0, "epoch": state.epoch}
         if not final_metrics and _loads_best(trainer):
-            trainer._load_best_model()
+            getattr(trainer, internals.LOAD_BEST_MODEL)()
         with _keep_weights(trainer.model):  # a callback's moving average has seen no step
             trainer.callback_handler.on_train_end(trainer.args, state, trainer.control)
         trainer.is_in_train = False

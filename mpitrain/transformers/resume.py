@@ -25,6 +25,7 @@ from mpitrain.checkpoint.experiment import (
 from mpitrain.errors import CheckpointError, Damaged, Mismatch
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.checkpoints import KEY, Saved
+from mpitrain.transformers.internals import GPU_COUNT, MODEL_SOURCE
 from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.user_code import warn
@@ -165,7 +166,7 @@ def _describe(trainer: Trainer, method: Any, name: Any) -> Experiment:
     own = {
         k: v for k, v in vars(args).items() if k in declared or type(v) in (int, float, str, bool)
     }
-    for key in (*TrainingArguments.__dataclass_fields__, "_n_gpu", "mixed_precision"):
+    for key in (*TrainingArguments.__dataclass_fields__, GPU_COUNT, "mixed_precision"):
         own.pop(key, None)
     experiment.add(OTHER, own | {key: getattr(args, key, None) for key in OTHER_ARGUMENTS})
     experiment.add(RESTORED, {key: getattr(args, key) for key in OPTIMIZER_ARGUMENTS})
@@ -203,7 +204,7 @@ def _add_configuration(experiment: Experiment, name: str, value: Any, kind: int)
         strict = isinstance(value, float) and name.count(".") == 1  # such as a dropout rate
         return experiment.add(kind, {name: value}, lenient=not strict)
     values = dict(vars(value))
-    source = Path(values.pop("_name_or_path", None) or "").name  # may be in a job's scratch folder
+    source = Path(values.pop(MODEL_SOURCE, None) or "").name  # may be in a job's scratch folder
     if name == "config" and not source.startswith("checkpoint-"):
         experiment.add(TRAINING, {"the pretrained model": source})
     classes: Any = type(value).__mro__

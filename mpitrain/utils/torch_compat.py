@@ -1,7 +1,8 @@
-"""Every private name of torch that mpitrain uses; a test checks that the installed torch has them.
+"""Every private name of torch that mpitrain uses, with the feature that needs it.
 
-Importing this loads no more of torch than `import torch` does. Registering the backend must not
-depend on it, and uses `backend/c10d.py` instead. FSDP2's are in `optim/hooks/fsdp_internals.py`.
+Importing this loads no more of torch than `import torch` does, and no missing name fails it. Two
+kinds of names are only declared here: the methods that we override, and those of `backend/c10d.py`,
+which must work while torch is being imported.
 """
 
 import contextlib
@@ -9,75 +10,117 @@ import functools
 import inspect
 import sys
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
 import torch
-from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
-from torch.nn.modules.batchnorm import _BatchNorm as AnyBatchNorm
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map
 
-__all__ = ["AnyBatchNorm", "TorchDispatchMode", "temporarily_clear_interpreter_stack"]
-__all__ += ["tree_leaves", "tree_map"]
+from mpitrain.utils.private_names import declare, getter, lookup, needs
 
-# Private attributes, by owner. They are accessed in place, because a wrapper would cost time.
-ATTRIBUTES = {
-    "step of an optimizer's class": ("hooked", "__wrapped__"),
-    "step of an optimizer with a scheduler": ("_wrapped_by_lr_sched",),
-    "optimizer": ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"),
-    "chain of schedulers": ("_schedulers",),
-    "loop over a DataLoader": ("_num_yielded", "_sampler_iter", "_next_data", "_dataset"),
-    "compiled module": ("_compiled_call_impl",),
-    "module": ("__getstate__", "_parameters", "_buffers", "_modules"),
-    "module with hooks": ("_forward_hooks", "_forward_pre_hooks"),
-    "scaler": ("_scale", "_growth_tracker", "_per_optimizer_states"),
-    "rendezvous module": ("_rendezvous_handlers",),
-    "view": ("_use_count", "_base", "_version"),
-}
+# Features that need several names.
+OVERLAP = "reducing gradients during backward"
+DEFERRED = "a schedule that defers or shards updates"
+SCALING = "a GradScaler with local steps"
+LOADERS = "resuming a Sampler without batches()"
+LOADING = "loading a model"
+BATCH_NORM = "SyncBatchNorm"
+BACKEND = "the torch.distributed backend"
+RARE_CALLS = "coalescing collectives or receiving from any rank"
+FSDP = "a method under FSDP2"
+
+tree_leaves = lookup("finding tensors in containers", "torch.utils._pytree.tree_leaves")
+tree_map = lookup("converting tensors in containers", "torch.utils._pytree.tree_map")
 
 # Autograd
-current_graph_task_id = torch._C._current_graph_task_id  # -1 outside backward
-queue_callback = torch.autograd.Variable._execution_engine.queue_callback
-RUN_BACKWARD = torch.autograd.graph._engine_run_backward.__code__
-SCALED_STEP = torch.amp.GradScaler._maybe_opt_step.__code__
-SCALER_STEP = torch.amp.GradScaler.step.__code__
+current_graph_task_id = lookup(OVERLAP, "torch._C._current_graph_task_id")  # -1 outside backward
+queue_callback = lookup(OVERLAP, "torch.autograd.Variable._execution_engine.queue_callback")
+_run_backward = lookup(OVERLAP, "torch.autograd.graph._engine_run_backward")
+RUN_BACKWARD = getattr(_run_backward, "__code__", None)
 
-# Storage
-storage_use_count = torch._C._storage_Use_Count  # takes the _cdata of a storage
-storage_from_pointer = torch._C._construct_storage_from_data_pointer
-extract_tensors = torch._jit_internal._extract_tensors  # as a future with devices does
+# Tensors and storage
+version_of = getter("noticing changed tensors", "torch.Tensor._version")
+base_of = getter("autograd through collectives", "torch.Tensor._base")
+storage_id = getter(OVERLAP, "torch.UntypedStorage._cdata")
+storage_use_count = lookup(OVERLAP, "torch._C._storage_Use_Count")  # takes a `storage_id`
+storage_from_pointer = lookup("sharing GPU memory", "torch._C._construct_storage_from_data_pointer")
+extract_tensors = lookup("futures of any GPU object", "torch._jit_internal._extract_tensors")
+use_count = lookup("sharing buffers", "torch.Tensor._use_count")
 
 # Tensor subclasses
 disable_torch_function = torch._C.DisableTorchFunctionSubclass
-disabled_torch_function = torch._C._disabled_torch_function_impl
-wrapper_subclass = torch.Tensor._make_wrapper_subclass
-forbid_data_ptr = torch._C._set_throw_on_mutable_data_ptr
-unscale = torch.ops.aten._amp_foreach_non_finite_check_and_unscale_.default
+disabled_torch_function = lookup(DEFERRED, "torch._C._disabled_torch_function_impl")
+wrapper_subclass = lookup(DEFERRED, "torch.Tensor._make_wrapper_subclass")
+forbid_data_ptr = lookup(DEFERRED, "torch._C._set_throw_on_mutable_data_ptr")
+unscale = lookup(DEFERRED, "torch.ops.aten._amp_foreach_non_finite_check_and_unscale_.default")
+TorchDispatchMode = lookup(DEFERRED, "torch.utils._python_dispatch.TorchDispatchMode")
+top_dispatch_mode = lookup(DEFERRED, "torch.utils._python_dispatch._get_current_dispatch_mode")
+top_function_mode = lookup(DEFERRED, "torch.overrides._get_current_function_mode")
+temporarily_clear_interpreter_stack = lookup(
+    DEFERRED, "torch._functorch.pyfunctorch.temporarily_clear_interpreter_stack"
+)
+TENSOR_METADATA = "_version", "_backward_hooks", "_post_accumulate_grad_hooks"  # reads no values
+
+# Optimizers, schedulers and the GradScaler
+_SCHEDULERS = "torch.optim.lr_scheduler"
+step_pre_hooks = getter(DEFERRED, "torch.optim.Optimizer()._optimizer_step_pre_hooks")
+step_post_hooks = getter(DEFERRED, "torch.optim.Optimizer()._optimizer_step_post_hooks")
+declare(DEFERRED, "torch.optim.Optimizer()", "hooked")  # marks the wrapper that calls them
+declare(DEFERRED, f"{_SCHEDULERS}.LRScheduler()", "_wrapped_by_lr_sched _opt_called")
+declare(SCALING, "torch.amp.GradScaler()", "_step_supports_amp_scaling")  # our hook
+scale_of = getter(SCALING, "torch.amp.GradScaler()._scale")
+growth_tracker_of = getter(SCALING, "torch.amp.GradScaler()._growth_tracker")
+scaler_states = getter(SCALING, "torch.amp.GradScaler()._per_optimizer_states")
+SCALED_STEP = getattr(lookup(SCALING, "torch.amp.GradScaler._maybe_opt_step"), "__code__", None)
+SCALER_STEP = torch.amp.GradScaler.step.__code__
 
 
-def top_function_mode() -> Any:
-    depth = torch._C._len_torch_function_stack()
-    return torch._C._get_function_stack_at(depth - 1) if depth else None
+def drop_step_hooks(copy: Any) -> None:
+    copy._optimizer_step_pre_hooks = copy._optimizer_step_post_hooks = OrderedDict()
 
 
-def top_dispatch_mode() -> Any:
-    depth = torch._C._len_torch_dispatch_stack()
-    return torch._C._get_dispatch_stack_at(depth - 1) if depth else None
+def without_hooks(step: Any) -> Any:
+    """Return an optimizer class's `step` without the wrapper that calls its hooks."""
+    return step.__wrapped__ if getattr(step, "hooked", False) else step
 
 
-# State dicts
-EXTRA_STATE = torch.nn.modules.module._EXTRA_STATE_KEY_SUFFIX
+def is_added_by_torch(name: str, value: Any) -> bool:
+    """Return whether this attribute of an optimizer holds hooks or a scheduler's wrapper."""
+    return name.startswith("_optimizer_") or getattr(value, "_wrapped_by_lr_sched", False)
+
+
+def mark_stepped(optimizer: Any) -> None:
+    """Keep a scheduler from warning that it steps before the optimizer."""
+    optimizer._opt_called = True
+
+
+@needs("resuming chained schedulers", f"{_SCHEDULERS}.SequentialLR()", "_schedulers", default=())
+def chained_schedulers(scheduler: Any) -> Any:
+    return getattr(scheduler, "_schedulers", ())
+
+
+# Modules
+AnyBatchNorm = lookup(BATCH_NORM, "torch.nn.modules.batchnorm._BatchNorm")
+declare(BATCH_NORM, "torch.nn.modules.batchnorm._BatchNorm", "_check_input_dim")  # our hook
+FORWARD_HOOKS, CHILDREN = ("_forward_pre_hooks", "_forward_hooks"), "_modules"  # in its __dict__
+declare(OVERLAP, "torch.nn.Module()", "_forward_pre_hooks _forward_hooks _modules")
+PARAMETERS, COMPILED_CALL = "_parameters", "_compiled_call_impl"
+declare(DEFERRED, "torch.nn.Module()", "_parameters _compiled_call_impl")
+
+# State dicts. Saved files hold these names, so torch cannot change them unnoticed.
+EXTRA_STATE, COMPILED_CHILD = "_extra_state", "_orig_mod"
 RECOMPUTED_PREFIX = "_checkpoint_wrapped_module."  # in the names of modules, not in a state dict
+declare("saving the versions of modules", "torch.nn.Module()", "_metadata")
 
 
 def unwrapped_name(name: str) -> str:
     """Return a name without the parts that torch.compile and activation checkpointing add."""
-    return name.replace("_orig_mod.", "").replace(RECOMPUTED_PREFIX, "")
+    return name.replace(f"{COMPILED_CHILD}.", "").replace(RECOMPUTED_PREFIX, "")
 
 
+@needs("sharing buffers", "torch.nn.Module()", "_buffers _non_persistent_buffers_set")
 def persistent_buffer_names(module: torch.nn.Module) -> list[str]:
     """Return the names of the module's own saved buffers, also of those that are still None."""
     names = module._buffers.keys()  # of a scripted module it is no dict
@@ -92,6 +135,10 @@ def set_module_metadata(state_dict: Any, metadata: Any) -> None:
     state_dict._metadata = metadata
 
 
+declare(LOADING, "torch.nn.Module()", "_load_state_dict_pre_hooks _load_state_dict_post_hooks")
+
+
+@needs(LOADING, "torch.nn.Module", "_load_from_state_dict")
 def load_functions(module: torch.nn.Module) -> list[Any]:
     """Return the method and the hooks that `load_state_dict` calls for this module."""
     before = [getattr(hook, "hook", hook) for hook in module._load_state_dict_pre_hooks.values()]
@@ -99,10 +146,13 @@ def load_functions(module: torch.nn.Module) -> list[Any]:
 
 
 # torch.compile
-eval_frame_callback = torch._C._dynamo.eval_frame.get_eval_frame_callback
-disable_dynamo = torch._disable_dynamo  # torch.compiler.disable without importing dynamo
+COMPILING, _FRAMES = "keeping torch.compile out of hooks", "torch._dynamo.eval_frame"
+eval_frame_callback = lookup(COMPILING, "torch._C._dynamo.eval_frame.get_eval_frame_callback")
+# The same as the public function, which takes a second to import dynamo.
+disable_dynamo = lookup("a fast import", "torch._disable_dynamo", torch.compiler.disable)
 
 
+@needs(COMPILING, _FRAMES, "skip_code OptimizedModule")
 def skip_code(code: CodeType) -> None:
     """Make dynamo skip `code`, and check the guards of each parameter on every call.
 
@@ -115,6 +165,10 @@ def skip_code(code: CodeType) -> None:
         dynamo.config.skip_tensor_guards_with_matching_dict_tags = False
 
 
+declare("compiling DDP over the backend", "torch._dynamo.types", "FrameExecStrategy FrameAction")
+
+
+@needs("compiling DDP over the backend", _FRAMES, "set_code_exec_strategy", default=None)
 def skip_methods(*classes: type) -> None:
     """Make dynamo skip the methods of `classes` and everything that they call."""
     dynamo = torch._dynamo
@@ -125,8 +179,22 @@ def skip_methods(*classes: type) -> None:
 
 
 def is_compiled(module: torch.nn.Module) -> bool:
-    frames = sys.modules.get("torch._dynamo.eval_frame")
+    frames = sys.modules.get(_FRAMES)
     return frames is not None and isinstance(module, frames.OptimizedModule)
+
+
+def compile_callbacks() -> Any:
+    """Return dynamo's registry of callbacks, or None if dynamo is not in use."""
+    return _callback_handler() if "torch._dynamo" in sys.modules else None
+
+
+@needs("waiting longer for a compilation", "torch._dynamo", "callback_handler", default=None)
+def _callback_handler() -> Any:
+    return torch._dynamo.callback_handler
+
+
+if not hasattr(torch.compiler, "_is_compiling_flag"):
+    declare(DEFERRED, "torch._C", "_is_key_in_tls _remove_obj_from_tls _stash_obj_in_tls")
 
 
 @contextlib.contextmanager
@@ -151,8 +219,26 @@ def not_compiling() -> Iterator[None]:
 # Typed as Any, because the overloads of their C++ methods do not fit a Python subclass.
 ProcessGroup: Any = torch.distributed.ProcessGroup if torch.distributed.is_available() else object
 Work: Any = torch.distributed.Work if torch.distributed.is_available() else object
-profiler_enabled = torch.autograd._profiler_enabled
+profiler_enabled = lookup("profiling the backend", "torch.autograd._profiler_enabled", bool)
 _unlisted_stores: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()  # by subgroup
+_C10D, _GROUP = "torch.distributed.distributed_c10d", "torch.distributed.ProcessGroup"
+_DDP = "torch.nn.parallel.distributed.DistributedDataParallel"
+declare(BACKEND, _C10D, "_new_process_group_helper _MPI_AVAILABLE")
+declare(BACKEND, "torch.distributed.rendezvous", "_rendezvous_handlers")
+declare(BACKEND, "torch.distributed", "_register_builtin_comm_hook")
+set_unwrap_func = lookup(BACKEND, "torch.futures.Future._set_unwrap_func")
+declare(BACKEND, "torch.Tensor", "_make_wrapper_subclass")
+declare(BACKEND, "torch._C", "_disabled_torch_function_impl _current_graph_task_id")
+declare(BACKEND, _GROUP, "_device_types _get_backend")  # our hooks, as are the next
+declare(BACKEND, _GROUP, "_allgather_base|all_gather_single")
+declare(BACKEND, _GROUP, "_reduce_scatter_base|reduce_scatter_single")
+declare(RARE_CALLS, _GROUP, "_start_coalescing _end_coalescing")
+declare(RARE_CALLS, "torch.distributed.Work", "_source_rank")
+register_hook = lookup("DDP's built-in hooks", "torch.distributed._register_comm_hook")
+NCCL, SUBGROUPS = "NCCL", "splitting a process group"
+for _feature in NCCL, SUBGROUPS:
+    declare(_feature, "torch._C._distributed_c10d.Backend.Options", "_timeout")
+    declare(_feature, _C10D, "_world")
 
 
 def had_process_group() -> bool:
@@ -161,23 +247,28 @@ def had_process_group() -> bool:
     return dist.is_available() and getattr(dist.distributed_c10d, "_backend", None) is not None
 
 
+@needs("closing gloo at exit", f"{_C10D}._world", "pg_backend_config pg_map", default={})
 def gloo_groups() -> dict[Any, Any]:
     """Return the store of each process group that uses gloo and has not been destroyed."""
-    if not torch.distributed.is_available():
-        return {}
     configs = torch.distributed.distributed_c10d._world.pg_backend_config.items()
     return {group: store_of(group) for group, config in configs if "cpu:gloo" in config}
 
 
+@needs("the store of a process group", f"{_C10D}._world", "pg_map")
 def store_of(group: Any) -> Any:
     return _unlisted_stores.get(group) or torch.distributed.distributed_c10d._world.pg_map[group][1]
 
 
+@needs("saving ZeRO", "torch.distributed.optim.ZeroRedundancyOptimizer()", "_all_state_dicts")
 def consolidated_shards(zero: Any) -> list[Any]:
     """Return each rank's optimizer state, if ZeRO was last consolidated on this rank."""
     return [shard["state"] for shard in zero._all_state_dicts]
 
 
+declare("profiling the backend", "torch.ops.profiler", "_call_end_callbacks_on_jit_fut")
+
+
+@needs("profiling the backend", "torch.autograd", "_record_function_with_args_enter")
 def begin_record(name: str, tensors: list[torch.Tensor]) -> Any:
     """Open a range in the running profiler, which may record the shapes of `tensors`."""
     return torch.autograd._record_function_with_args_enter(name, *tensors)
@@ -189,6 +280,7 @@ def end_record(record: Any, future: Any) -> None:
         torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(record, future)
 
 
+@needs(NCCL, _GROUP, "_set_default_backend _register_backend")
 def nccl_group(store: Any, rank: int, size: int, seconds: float) -> Any:
     """Return an unregistered NCCL process group. It connects in its first collective."""
     nccl = torch.distributed.ProcessGroupNCCL
@@ -197,6 +289,7 @@ def nccl_group(store: Any, rank: int, size: int, seconds: float) -> Any:
     return _group_of(nccl(store, rank, size, options), store, "cuda", "NCCL")
 
 
+@needs(NCCL, "torch.distributed.ProcessGroupGloo", "_set_default_timeout")
 def gloo_group(like: Any, connect_seconds: float) -> Any:
     """Return an unregistered gloo group with the ranks and timeout of an NCCL group. Collective."""
     dist = torch.distributed
@@ -209,6 +302,11 @@ def gloo_group(like: Any, connect_seconds: float) -> Any:
     return _group_of(gloo, store, "cpu", "GLOO")
 
 
+declare(SUBGROUPS, _GROUP, "_device_types _get_backend")
+declare(SUBGROUPS, f"{_C10D}._world", "pg_map pg_names pg_group_ranks")
+
+
+@needs(SUBGROUPS, _C10D, "_new_process_group_helper")
 def subgroup(parent: Any, ranks: list[int], name: Any) -> Any:
     """Return a group of these global `ranks`, with the backend and timeout of `parent`.
 
@@ -219,7 +317,7 @@ def subgroup(parent: Any, ranks: list[int], name: Any) -> Any:
     assert world is not None
     backend, store = c10d._world.pg_map[parent]
     place = len(ranks), ranks.index(world.rank()), ranks, backend, store, name
-    timeout = _timeout_of(parent) or c10d._get_default_timeout(c10d.Backend(backend))
+    timeout = _timeout_of(parent) or torch.distributed.constants.default_pg_timeout
     device, world.bound_device_id = world.bound_device_id, None  # which would ask for that split
     try:
         group, _ = c10d._new_process_group_helper(*place, timeout=timeout)
@@ -252,13 +350,13 @@ def _group_of(backend: Any, store: Any, device: str, name: str) -> Any:
     return group
 
 
+@needs("a method under DDP", f"{_DDP}()", "_use_python_reducer _join_config")
 def has_python_reducer(ddp: Any) -> bool:
     return getattr(ddp, "_use_python_reducer", False)
 
 
-def active_ddp() -> Any:
-    """Return the DistributedDataParallel wrapper whose forward is running, or None."""
-    return torch.nn.parallel.DistributedDataParallel._get_active_ddp_module()
+# The DistributedDataParallel wrapper whose forward is running, or None.
+active_ddp = lookup("noticing a DDP wrapper", f"{_DDP}._get_active_ddp_module", lambda: None)
 
 
 def to_cpu(tree: Any) -> Any:
@@ -266,6 +364,7 @@ def to_cpu(tree: Any) -> Any:
     return tree_map(lambda x: x.cpu() if torch.is_tensor(x) else x, tree)
 
 
+@needs("noticing DDP's noop_hook", f"{_DDP}()", "_comm_hooks", default=False)
 def has_noop_hook(ddp: Any) -> bool:
     """Return whether torch's `noop_hook` has replaced the all-reduce of a DDP wrapper."""
     from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
@@ -283,17 +382,19 @@ def called_from_checkpoint() -> bool:
     return False
 
 
-def register_hook(reducer: Any, state: Any, hook: Callable[..., Any]) -> None:
-    """Register hook(state, bucket) as the communication hook of a DDP reducer."""
-    torch.distributed._register_comm_hook(reducer, state, hook)
-
-
 def is_out_of_batches(ddp: Any) -> bool:
     """Return whether `join` has called the hook of a DDP model in place of a backward."""
     return ddp._join_config.enable and current_graph_task_id() == -1
 
 
-# DataLoader
+# DataLoader. The iterator's attributes are read from its __dict__, which outlives it.
+NUM_YIELDED, SAMPLER_ITER = "_num_yielded", "_sampler_iter"
+NEXT_DATA, DATASET = "_next_data", "_dataset"
+_ITERATOR = "torch.utils.data.dataloader._BaseDataLoaderIter()"
+declare(LOADERS, _ITERATOR, "_num_yielded _sampler_iter _next_data _dataset")
+
+
+@needs("noticing running workers", "torch.utils.data.DataLoader()", "_iterator", default=False)
 def has_running_workers(loader: Any) -> bool:
     return loader.persistent_workers and getattr(loader, "_iterator", None) is not None
 
@@ -308,3 +409,99 @@ def wrap_worker_init(loop: Any, args: tuple[Any, ...], wrapper: Any) -> tuple[An
         return None
     call.arguments["init_fn"] = functools.partial(wrapper, call.arguments["init_fn"])
     return call.args
+
+
+# FSDP2. Its public hook runs after the all-reduce between replicas, which we must leave out.
+_FSDP = "torch.distributed.fsdp._fully_shard"
+declare(FSDP, "torch.Tensor", "_post_accumulate_grad_hooks")
+declare(FSDP, "torch.distributed.fsdp.FSDPModule", "_get_fsdp_state")
+declare(FSDP, f"{_FSDP}._fsdp_state.FSDPState()", "_fsdp_param_groups|_fsdp_param_group")
+declare(FSDP, f"{_FSDP}._fsdp_param.FSDPParam()", "sharded_param grad_offload_event")
+_UNIT = f"{_FSDP}._fsdp_param_group.FSDPParamGroup()"
+declare(FSDP, _UNIT, "_all_reduce_hook all_reduce_grads fsdp_params gradient_divide_factor")
+declare(FSDP, _UNIT, "mesh_info modules replicate_process_group")
+
+
+class Unit:
+    """Parameters that FSDP2 gathers and reduces together."""
+
+    def __init__(self, group: Any) -> None:
+        # A DTensor's own mesh may be an equal one with other process groups, from torch's cache.
+        self._group, self.mesh = group, group.mesh_info.mesh
+        dim = group.mesh_info.replicate_mesh_dim
+        self.replicas = None if dim is None else self.mesh.get_group(dim)
+        self._hook = group._all_reduce_hook
+        self._own_hook: Any = None
+        self.divide_factor = self._own_factor = group.gradient_divide_factor
+        self.modules, self.params = group.modules, self._current_params()
+        self._forms = [(param.dtype, param.device, param.requires_grad) for param in self.params]
+
+    def _current_params(self) -> list[Any]:
+        return [param.sharded_param for param in self._group.fsdp_params]
+
+    @property
+    def requires_all_reduce(self) -> bool:
+        """What the program has passed to `set_requires_all_reduce`."""
+        return self._group.all_reduce_grads
+
+    def stop_all_reduce(self) -> None:
+        """Leave each replica its own gradients, scaled so that their mean is FSDP2's result."""
+        if self.replicas is None:
+            self._group._all_reduce_hook = None
+            return
+        self._group.mesh_info.replicate_process_group = None
+        self._own_factor = self.divide_factor and self.divide_factor / self.replicas.size()
+        if self._own_factor and self.mesh.size() == self.replicas.size():
+            # With one shard, torch applies the factor once or twice, depending on other options.
+            self._own_hook = functools.partial(_divide, self._own_factor, self._hook)
+            self._own_factor, self._group._all_reduce_hook = None, self._own_hook
+        self._group.gradient_divide_factor = self._own_factor
+
+    def restore_all_reduce(self, average: Callable[[torch.Tensor], object]) -> None:
+        """Without a replicate dimension, FSDP2 can only `average` in a hook."""
+        if self.replicas is None:
+            self._group._all_reduce_hook = average
+            return
+        self._group.mesh_info.replicate_process_group = self.replicas
+        if self._group.gradient_divide_factor is self._own_factor:
+            self._group.gradient_divide_factor = self.divide_factor
+        if self._own_hook and self._group._all_reduce_hook is self._own_hook:
+            self._group._all_reduce_hook = self._hook
+
+    def call_after_reduction(self, function: Callable[[], None]) -> None:
+        """Call `function` once, when FSDP2 has reduced all units and waits for the gradients."""
+        self._group.fsdp_params[0].grad_offload_event = SimpleNamespace(synchronize=function)
+
+    def find_change(self) -> str:
+        """Return what has happened that would let gradients bypass the method, or ""."""
+        if self.replicas and self._group.gradient_divide_factor is not self._own_factor:
+            return "set_gradient_divide_factor() was called"
+        if self._own_hook and self._group._all_reduce_hook is not self._own_hook:
+            return "set_all_reduce_hook() was called"
+        pairs = zip(self._current_params(), self.params, self._forms, strict=True)
+        for param, known, (dtype, device, trained) in pairs:
+            if param is not known or (param.dtype, param.device) != (dtype, device):
+                return "a parameter was replaced, as by load_state_dict(assign=True) or to(),"
+            if param.requires_grad and not trained:
+                return "a parameter was unfrozen"
+            if trained and count_hooks(param) != 1:
+                return "a parameter's post-accumulate-grad hooks were changed"
+        return ""
+
+
+def _divide(factor: float, hook: Any, gradients: torch.Tensor) -> None:
+    gradients.div_(factor)
+    if hook is not None:
+        hook(gradients)
+
+
+def units_of(modules: list[Any]) -> list[Unit]:
+    groups: list[Any] = []
+    for state in dict.fromkeys(module._get_fsdp_state() for module in modules):
+        several = getattr(state, "_fsdp_param_groups", None)  # older versions have at most one
+        groups += [state._fsdp_param_group] if several is None else several
+    return [Unit(group) for group in groups if group is not None]
+
+
+def count_hooks(param: Any) -> int:
+    return len(param._post_accumulate_grad_hooks or ())

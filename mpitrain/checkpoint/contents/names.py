@@ -27,8 +27,8 @@ def unwrapped(model):
     if not isinstance(model, torch.nn.Module):
         raise UsageError(f"model={type(model).__name__}: give a torch.nn.Module")
     while True:
-        if isinstance(getattr(model, "_orig_mod", None), torch.nn.Module):
-            model = model._orig_mod
+        if isinstance(inner := getattr(model, torch_compat.COMPILED_CHILD, None), torch.nn.Module):
+            model = inner
         elif [name for name, _ in model.named_children()] == ["module"] and not any(
                 True for _ in model.parameters(recurse=False)):
             model = model.module
@@ -228,7 +228,8 @@ def _owner_class(item, by_layout):
     if by_layout:
         base = next(cls for cls in type(item).__mro__ if cls.__module__.startswith("torch."))
         name = f"{base.__name__}{sorted(key for key in vars(item) if not key.startswith('_'))}"
-    chained = ", ".join(_owner_class(one, by_layout) for one in getattr(item, "_schedulers", ()))
+    members = torch_compat.chained_schedulers(item)
+    chained = ", ".join(_owner_class(one, by_layout) for one in members)
     return name + (chained and f"({chained})")
 
 

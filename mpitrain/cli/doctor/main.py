@@ -15,7 +15,7 @@ import tempfile
 from dataclasses import asdict, dataclass, field
 
 from mpitrain.cli.common.args import Parser
-from mpitrain.cli.doctor import installation, pointers
+from mpitrain.cli.doctor import installation, libraries, pointers
 from mpitrain.cli.doctor.finding import Finding
 from mpitrain.cli.launcher.ranks import in_ranks
 from mpitrain.errors import UsageError
@@ -86,6 +86,8 @@ class Facts:
     h5py: str = ""
     h5py_error: str = ""
     memlock: str = ""         # why the limit on locked memory is too low
+    missing: list = field(default_factory=list)   # private names, with the features that need them
+    untested: list = field(default_factory=list)  # versions of torch and the frameworks
 
 
 def gather():
@@ -97,7 +99,7 @@ def gather():
     needs_job = "/pals/" in launcher or launcher.endswith("/srun") and not job.job
     if facts.get("gpus") and launcher and not needs_job:
         facts["pointers"] = pointers.answer(pointers.command())[1]
-    facts |= installation.memory()
+    facts |= installation.memory() | libraries.gather()
     facts |= {"job": job.job, "job_nodes": job.nodes, "memlock": rdma.low_memlock(),
               "fork_hazard": rdma.fork_hazard(), "cores": launch.cores()}
     return Facts(**facts)
@@ -263,12 +265,25 @@ def check_locked_memory(facts):
     return "PASS", "enough, or no RDMA port is active", ""
 
 
+def check_private_names(facts):
+    if facts.missing:
+        return "WARN", "; ".join(facts.missing), "the other features are not affected"
+    return "PASS", "torch and the installed frameworks have all that mpitrain uses", ""
+
+
+def check_versions(facts):
+    if facts.untested:
+        return "WARN", "; ".join(facts.untested), "check training with mpitrain doctor --train"
+    return "PASS", "none is newer than those tested", ""
+
+
 CHECKS = {
     "python": check_python, "mpi library": check_mpi, "thread level": check_thread_level,
     "one mpi": check_one_mpi, "launcher": check_launcher, "alone": check_alone,
     "native": check_native, "gpu": pointers.check, "torch": check_torch, "h5py": check_h5py,
     "allocation": check_allocation, "fork": check_fork, "shared memory": check_shared_memory,
-    "locked memory": check_locked_memory,
+    "locked memory": check_locked_memory, "private names": check_private_names,
+    "versions": check_versions,
 }
 
 
@@ -293,13 +308,13 @@ def main(argv):
                         "directory")
     parser.add_argument("--transport-timeout", type=int, default=pointers.SECONDS,
                         metavar="SECONDS", help="with --mpi on GPUs: time limit for the trial of "
-                        "each transport (default %(default)s); 0 skips the trials")
+                        "each transport (default: %(default)s); 0 skips the trials")
     parser.add_argument("--train", action="store_true", help="compare the ranks, then train, save "
                         "and resume on their devices, and check the results against plain torch")
     parser.add_argument("-n", "--ranks", default=None if launch.batch_job()[0] else "2",
-                        help="with --train: ranks to start; default: the Slurm job's tasks, or 2")
+                        help="with --train: ranks to start (default: the Slurm job's tasks, or 2)")
     parser.add_argument("--check-timeout", type=int, default=CHECK_SECONDS, metavar="SECONDS",
-                        help="with --train: time limit for each check (default %(default)s)")
+                        help="with --train: time limit for each check (default: %(default)s)")
     arguments = parser.parse(argv)
     if not 0 < arguments.check_timeout <= 3600:
         raise UsageError(f"--check-timeout={arguments.check_timeout}: give 1 to 3600 seconds")

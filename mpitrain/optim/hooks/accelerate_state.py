@@ -18,6 +18,7 @@ from mpitrain.errors import Mismatch, UsageError
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.optimizer_list import members_of
+from mpitrain.utils.private_names import needs
 
 _counts: WeakKeyDictionary[Accelerator, int] = WeakKeyDictionary()  # of sharded methods
 _hooked: WeakSet[Accelerator] = WeakSet()  # their hooks keep a CustomObjects alive
@@ -66,11 +67,17 @@ def _end_round(state: RegisteredMethod) -> None:
     state.full_state_dict()
 
 
+@needs("adding a method to a run", "accelerate.Accelerator()", "_custom_objects", default=[])
+def _custom_objects(accelerator: Accelerator) -> Any:
+    """The only private name of Accelerate that mpitrain uses."""
+    return getattr(accelerator, "_custom_objects", [])
+
+
 class CustomObjects:
     """Takes the methods out of Accelerate's custom objects, to load a checkpoint without them."""
 
     def __init__(self, accelerator: Accelerator) -> None:
-        self._objects: list[Any] = getattr(accelerator, "_custom_objects", [])  # no public access
+        self._objects: list[Any] = _custom_objects(accelerator)
         self._removed: dict[int, RegisteredMethod] = {}
         accelerator.register_save_state_pre_hook(self.restore)
         accelerator.register_load_state_pre_hook(self._before_load)

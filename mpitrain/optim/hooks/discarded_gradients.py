@@ -14,6 +14,7 @@ from torch.optim.optimizer import Optimizer
 from mpitrain.compressors.error_feedback import ParamState, ResidualBuffer
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import shard_of
+from mpitrain.utils.torch_compat import version_of
 
 
 def all_cleared(params: Iterable[Tensor]) -> bool:
@@ -39,7 +40,7 @@ class DiscardedGradients:
 
     def _version(self, param: Tensor) -> tuple[int, int]:
         """A write through `.data` does not advance torch's version counter."""
-        return param._version, 0 if id(param) in self._optimized else digest(shard_of(param))
+        return version_of(param), 0 if id(param) in self._optimized else digest(shard_of(param))
 
     def before_step(self, optimizer: Optimizer) -> None:
         groups, self._has_optimizer = optimizer.param_groups, True

@@ -19,7 +19,7 @@ from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.optim.hooks import fsdp_checkpoint
 from mpitrain.optim.hooks.fsdp_hook import ShardReducer
-from mpitrain.optim.hooks.fsdp_internals import checked_units, count_hooks
+from mpitrain.optim.hooks.fsdp_internals import checked_units
 from mpitrain.optim.hooks.fsdp_mesh import ShardComm, check_copies, replica_group
 from mpitrain.optim.hooks.registered import Parameters, RegisteredMethod
 from mpitrain.optim.method.dcp_state import under_own_key, unpack, unpack_shard
@@ -28,7 +28,7 @@ from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
 from mpitrain.utils.optimizer_list import OptimizerList, has_known_step, state_holders
-from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX
+from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX, count_hooks
 from mpitrain.utils.user_code import warn
 
 

@@ -27,12 +27,12 @@ from torch import Tensor
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Bucket, Slot, cut, kinds_of
 from mpitrain.optim.hooks.discarded_gradients import all_cleared
-from mpitrain.optim.hooks.fsdp_internals import Unit
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.utils import torch_compat
 from mpitrain.utils.dtensors import shard_of, sharded_like
 from mpitrain.utils.gpu_streams import SharedStreams
 from mpitrain.utils.protocols import Work
+from mpitrain.utils.torch_compat import Unit
 
 BUCKET_BYTES = 4 << 20  # a unit's buckets are launched together, so that their phases overlap
 SMALL_BYTES = 64 << 10  # smaller shards of all units share their buckets

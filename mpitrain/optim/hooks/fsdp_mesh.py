@@ -14,8 +14,8 @@ from torch import Tensor
 from mpitrain.comm.process_group import comm_of
 from mpitrain.compressors.cast import Auto
 from mpitrain.errors import UsageError
-from mpitrain.optim.hooks.fsdp_internals import Unit
 from mpitrain.utils.dtensors import shard_position
+from mpitrain.utils.torch_compat import Unit
 
 T = TypeVar("T")
 

@@ -12,6 +12,8 @@ from mpitrain.optim.updates.checked import CheckedUpdate
 from mpitrain.optim.updates.deferred import Deferred
 from mpitrain.optim.updates.sharded import Sharded
 from mpitrain.optim.updates.whole import Whole
+from mpitrain.utils.private_names import require
+from mpitrain.utils.torch_compat import DEFERRED
 
 PART_BYTES = 4 << 20  # of what can be overtaken in priority
 
@@ -20,6 +22,7 @@ def make(schedule, optimizer, gradients, model, comm, shard_state):
     """Return the update of a schedule; shard_state: None for the schedule's own choice."""
     if comm.size == 1 or schedule in ("at_end", "wait_free"):
         return Whole(optimizer, gradients)
+    require(DEFERRED)
     if schedule == "dear" and shard_state is not False:
         parts = Sharded(optimizer, gradients, model, comm)
     else:

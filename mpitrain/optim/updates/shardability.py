@@ -27,7 +27,13 @@ from torch.optim import Optimizer
 
 from mpitrain.gradients.arena import flat_view
 from mpitrain.optim.updates.twin import Options, clone, copy_attributes, fresh, options_of, step
-from mpitrain.utils.torch_compat import TorchDispatchMode, tree_leaves, tree_map
+from mpitrain.utils.torch_compat import (
+    TorchDispatchMode,
+    is_added_by_torch,
+    storage_id,
+    tree_leaves,
+    tree_map,
+)
 
 SPLIT_AT = 64  # elements: a multiple of 64 bytes for every dtype
 PREFERRED_NUMEL = 1 << 15  # the larger example of each kind has at most this size, if possible
@@ -107,9 +113,7 @@ def own_attributes(optimizer: Optimizer) -> dict[str, Any]:
     return {
         name: value
         for name, value in vars(optimizer).items()
-        if name not in ("param_groups", "state", "defaults")
-        and not name.startswith("_optimizer_")
-        and not getattr(value, "_wrapped_by_lr_sched", False)
+        if name not in ("param_groups", "state", "defaults") and not is_added_by_torch(name, value)
     }
 
 
@@ -482,18 +486,18 @@ def _tensors(value: Any) -> list[Tensor]:
 
 
 def _storage(tensor: Tensor) -> int:
-    return tensor.untyped_storage()._cdata
+    return storage_id(tensor.untyped_storage())
 
 
 @cache
 def _is_copy(func: Any) -> bool:
-    name = func._schema.name.partition("::")[2]
+    name = func.name().partition("::")[2].partition(".")[0]
     return name.rstrip("_") in _COPIES or name.endswith("_like")
 
 
 @cache
 def _is_elementwise(func: Any) -> bool:
-    name = func._schema.name
+    name = func.name().partition(".")[0]
     if name.startswith(_LIST_OPS):
         return not f"{name}.".startswith(_LIST_REDUCTIONS)
     if _is_copy(func):

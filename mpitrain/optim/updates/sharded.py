@@ -25,7 +25,7 @@ from mpitrain.gradients.awaited import Waiter
 from mpitrain.optim.updates import shards, twin
 from mpitrain.optim.updates.keepers import Pieces, gradient_of
 from mpitrain.optim.updates.lasting import Lasting
-from mpitrain.utils.torch_compat import storage_use_count
+from mpitrain.utils.torch_compat import storage_id, storage_use_count
 
 
 class Sharded(Lasting):
@@ -266,7 +266,7 @@ def _unseen(param):
     """Say whether nobody but `param` sees its memory: no other tensor and no other process."""
     storage = param.untyped_storage()
     return not (storage.device.type == "cpu" and storage.is_shared()) and (
-        storage_use_count(storage._cdata) <= 2)  # `param`, and `storage`
+        storage_use_count(storage_id(storage)) <= 2)  # `param`, and `storage`
 
 
 def _arrival(bucket, streams):

@@ -6,11 +6,13 @@ What a twin may be used for is found by `shardability`.
 """
 
 import copy
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
+
+from mpitrain.utils import torch_compat
 
 Options = list[dict[str, Any]]  # of each param group, without its parameters
 
@@ -26,7 +28,7 @@ def clone(optimizer: Optimizer, options: Options, params: list[list[torch.Tensor
     twin = object.__new__(type(optimizer))
     twin.__dict__.update(optimizer.__dict__)
     twin.__dict__.pop("step", None)  # a learning-rate scheduler's wrapper, bound to the original
-    twin._optimizer_step_pre_hooks = twin._optimizer_step_post_hooks = OrderedDict()
+    torch_compat.drop_step_hooks(twin)
     twin.state = defaultdict(dict, state)
     twin.param_groups = [{**mine, "params": some}
                          for mine, some in zip(options, params, strict=True)]
@@ -41,17 +43,16 @@ def copy_attributes(param: torch.Tensor, piece: torch.Tensor) -> torch.Tensor:
 
 def step(twin: Optimizer) -> Any:
     """Let a twin step, without the hooks that torch calls around every optimizer's step."""
-    plain = type(twin).step
-    return (plain.__wrapped__ if getattr(plain, "hooked", False) else plain)(twin)
+    return torch_compat.without_hooks(type(twin).step)(twin)
 
 
 def hooked(optimizer: Optimizer, update: Any) -> Any:
     """Return update(), with the hooks around it that `optimizer` has for its steps."""
-    optimizer._opt_called = True  # what a scheduler made before the wrapping looks at
-    for hook in optimizer._optimizer_step_pre_hooks.values():
+    torch_compat.mark_stepped(optimizer)  # for a scheduler made before the wrapping
+    for hook in torch_compat.step_pre_hooks(optimizer).values():
         hook(optimizer, (), {})
     result = update()
-    for hook in optimizer._optimizer_step_post_hooks.values():
+    for hook in torch_compat.step_post_hooks(optimizer).values():
         hook(optimizer, (), {})
     return result
 

@@ -37,6 +37,8 @@ FAULTS = {
     "fork": ({"fork_hazard": "of Slingshot"}, "WARN", "__main__"),
     "shared memory": ({"shm_free": 1 << 20}, "WARN", "shm-size"),
     "locked memory": ({"memlock": "limited to 64 KiB"}, "WARN", "ulimit -l unlimited"),
+    "private names": ({"missing": ["NCCL needs torch._C._gone"]}, "WARN", "other features"),
+    "versions": ({"untested": ["torch 9.0 is newer than the tested 2.16"]}, "WARN", "--train"),
 }
 
 

@@ -647,6 +647,20 @@ def resume_option():
         MPITrainStrategy(resume="runs/a")
 
 
+def other_internals():
+    """Lightning renames the hook that makes its launcher, or the argument of its private `fit`."""
+    fit("internals", Module(), RESUME, max_steps=1)
+    with mock.patch.object(
+        MPITrainStrategy, "_configure_launcher", DDPStrategy._configure_launcher
+    ):
+        assert fit("internals", Module(), RESUME, max_steps=2).ckpt_path.endswith("step=1.ckpt")
+    run = lightning.Trainer._fit_impl
+    with mock.patch.object(lightning.Trainer, "_fit_impl", lambda *args: run(*args)):
+        assert fit("internals", Module(), {}, max_steps=3).global_step == 3
+        with pytest.raises(mt.errors.NotInThisVersion, match="resume=True .*last_checkpoint"):
+            fit("internals", Module(), RESUME, max_steps=4)
+
+
 def named_checkpoint():
     first = last_checkpoint(fit("named", Module(), RESUME, max_steps=1))
     fit("named", Module(), RESUME, max_steps=2)

@@ -34,6 +34,7 @@ from transformers import (
 import mpitrain as mt
 from mpitrain.runtime import attempts, launch
 from mpitrain.transformers import train
+from mpitrain.utils import private_names
 
 FOLDER = Path(sys.argv[1])
 BATCH, ACCUMULATE, EPOCH, STEPS = 2, 2, 4, 10  # an epoch has 4 steps
@@ -312,6 +313,24 @@ def a_layer_may_be_compiled_in_only_one_of_two_starts():
     last = []
     assert count_steps(trainer) == STEPS - step
     torch.testing.assert_close([*last, flat(trainer.model)], [reference(None), expected])
+
+
+@case
+def a_missing_private_method_costs_only_the_resume():
+    def forget_checks():
+        private_names.require.cache_clear()
+        private_names.is_available.cache_clear()
+
+    method = Trainer._load_best_model
+    del Trainer._load_best_model
+    forget_checks()
+    try:
+        assert count_steps(make("private", save_strategy="steps")) == STEPS
+        with pytest.raises(mt.errors.NotInThisVersion, match="resuming .*._load_best_model"):
+            train(make("private", save_strategy="steps"))
+    finally:
+        Trainer._load_best_model = method
+        forget_checks()
 
 
 @case
