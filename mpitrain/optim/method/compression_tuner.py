@@ -19,6 +19,7 @@ from mpitrain.utils.user_code import warn
 BENCHMARK_STEP = 8  # the buckets are planned by then
 NBYTES = 1 << 20  # of the benchmark's message
 SHORT_NBYTES, SLOW_SECONDS = 32 << 10, 1e-3  # on so slow a link, long messages take seconds
+CERTAIN = 2  # every compressed message must take this many times as long as every dense one
 WARMUP_STEPS = 80  # bucket autotuning is over by then
 TRIALS, TRIAL_STEPS = 12, 4  # the first step of a trial is not timed
 MIN_SPEEDUP = 1.03  # less than this is noise
@@ -41,18 +42,24 @@ class CompressionBenchmark:
         self.steps += 1
         if self.steps != BENCHMARK_STEP:
             return
+        times: list[torch.Tensor] = []  # of the slowest rank in each repetition
+
+        def agree(seconds: torch.Tensor) -> None:
+            self.all_reduce_max(seconds)
+            times.append(seconds)
+
         for nbytes in (SHORT_NBYTES, NBYTES):
             dense, compressed = (
-                prices.measured(start, self.all_reduce_max, nbytes, (nbytes,), device=self.device)
+                prices.measured(start, agree, nbytes, (nbytes,), device=self.device)
                 for start in (self.dense, self.compressed)
             )
             self.gain = dense(nbytes) / compressed(nbytes)
             if self.gain > 1 and dense(nbytes) > SLOW_SECONDS:  # a longer one would gain more
                 break
-        if self.gain < 1 and warns:
+        if warns and times[-1].min() > CERTAIN * times[-2].max():
             warn(
-                f"compressor={self.name} does not pay here: gradients take {1 / self.gain:.1f} "
-                f"times as long with it, because encoding is slower than sending; {self.remedy}"
+                f"compressor={self.name} does not pay here, because encoding gradients is slower "
+                f"than sending them; {self.remedy}"
             )
 
 

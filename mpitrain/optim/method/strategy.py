@@ -4,6 +4,7 @@
 the ranks synchronize. `state` is what a checkpoint holds of both.
 """
 
+import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -374,7 +375,8 @@ class Strategy:
         if round_ended and self.rounds.local and self.rounds.level and not self.rounds.uneven:
             self.drift.sample(self._optimizer, others=True)
         if round_ended and self._tuner is not None:
-            self._tuner.step(warns=self._comm.rank == 0)
+            shares_cores = self._comm.local_size > (os.cpu_count() or 1)  # times mislead
+            self._tuner.step(warns=self._comm.rank == 0 and not shares_cores)
         return round_ended
 
     def zero_grad(self) -> None:

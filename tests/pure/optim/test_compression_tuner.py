@@ -1,5 +1,6 @@
 """Whether a compressor pays: measured once, told once, kept where a run can be read."""
 
+import itertools
 import json
 import threading
 import warnings
@@ -58,7 +59,29 @@ def test_a_compressor_that_does_not_pay_is_told_once(monkeypatch, dense, coded, 
     assert [str(one.message) for one in told if "leave it out" in str(one.message)] == [
         str(one.message) for one in told
     ]
-    assert len(told) == (not pays)
+    assert len(told) == (not pays) and not any("times" in str(one.message) for one in told)
+
+
+@pytest.mark.parametrize(
+    "dense, coded",
+    [([1], [1.5]), ([1, 1, 1, 30], [20]), ([1], [20, 20, 20, 1])],
+    ids=["a small loss", "one slow dense message", "one fast compressed message"],
+)
+def test_no_warning_rests_on_uncertain_times(monkeypatch, dense, coded):
+    clock = Clock()
+    monkeypatch.setattr(prices, "time", clock)
+    monkeypatch.setattr(prices, "WINDOW", 1)
+
+    def way(times):
+        seconds = itertools.cycle(times)
+        return lambda part: Slept(clock, next(seconds) / 1e4)
+
+    found = CompressionBenchmark(way(dense), way(coded), id, torch.device("cpu"), "'int8'")
+    with warnings.catch_warnings(record=True) as told:
+        warnings.simplefilter("always")
+        for _ in range(BENCHMARK_STEP):
+            found.step(warns=True)
+    assert found.gain < 1 and not told
 
 
 def test_a_report_says_what_a_method_has_sent(tmp_path, capsys):
