@@ -10,7 +10,7 @@ from mpitrain.cli import inspect
 from mpitrain.cli.bench.main import BENCHMARKS
 
 COMMANDS = [
-    *(name for name in cli.COMMANDS if name not in ("bench", "ckpt", "doctor")),
+    *(name for name in cli.COMMANDS if name not in ("bench", "ckpt")),
     *(f"bench {name}" for name in BENCHMARKS),
     *(f"ckpt {name}" for name in inspect.COMMANDS),
     "simulate step",
