@@ -1,4 +1,4 @@
-"""The exceptions that mpitrain raises.
+"""The exceptions and warnings of mpitrain.
 
     Error
     |-- UsageError (ValueError)
@@ -14,10 +14,17 @@
         `-- SaveFailed
 
 A program can continue after a `UsageError`. Any other error should end the run.
+
+    MPITrainWarning
+    |-- MPITrainUserWarning (UserWarning)
+    |   `-- ResultWarning
+    |-- MPITrainDeprecationWarning (DeprecationWarning)
+    `-- MPITrainRuntimeWarning (RuntimeWarning)
 """
 
 __all__ = ["Error", "UsageError", "NotInThisVersion", "Disagreement", "Timeout", "PeerFailed",
-           "Broken", "CheckpointError", "Damaged", "Unreadable", "Mismatch", "SaveFailed"]
+           "Broken", "CheckpointError", "Damaged", "Unreadable", "Mismatch", "SaveFailed",
+           "MPITrainWarning", "ResultWarning"]
 
 
 class Error(Exception):
@@ -25,11 +32,11 @@ class Error(Exception):
 
 
 class UsageError(Error, ValueError):
-    """An argument or call is invalid. Raised before any communication."""
+    """An argument or call is invalid. Most are raised before any communication."""
 
 
 class NotInThisVersion(UsageError):
-    """The feature is not implemented in this version."""
+    """The feature does not work with this version of mpitrain, torch or a framework."""
 
 
 class Disagreement(Error):
@@ -66,3 +73,23 @@ class Mismatch(CheckpointError):
 
 class SaveFailed(CheckpointError):
     """A save did not complete on every rank. Older checkpoints are intact."""
+
+
+class MPITrainWarning(Warning):
+    """The base class of all mpitrain warnings."""
+
+
+class MPITrainUserWarning(MPITrainWarning, UserWarning):
+    """The usual category."""
+
+
+class ResultWarning(MPITrainUserWarning):
+    """The trained model, the data or a checkpoint may be wrong."""
+
+
+class MPITrainDeprecationWarning(MPITrainWarning, DeprecationWarning):
+    """The program relies on a deprecated fallback."""
+
+
+class MPITrainRuntimeWarning(MPITrainWarning, RuntimeWarning):
+    """The program does something that is unsafe on this machine."""

@@ -6,7 +6,6 @@ to the DDP module, because its reducer must be freed when the program drops it.
 """
 
 import contextlib
-import logging
 import weakref
 from bisect import bisect_left
 from functools import cache, partial
@@ -23,6 +22,7 @@ from torch.optim.optimizer import (
 
 from mpitrain import config, trace
 from mpitrain.gradients.phases import Phases
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.torch_compat import disable_dynamo, queue_callback, skip_methods
 
 QUANTILES = 50  # a step records when each such share of the gradient bytes was ready
@@ -39,7 +39,7 @@ def attach(ddp: DistributedDataParallel, module: torch.nn.Module) -> None:
         if trace.started():
             _steps().models.add(ModelHooks(ddp, module))
     except Exception as error:
-        logging.getLogger(__name__).warning(f"mpitrain: this DDP model is not traced: {error}")
+        get_logger(__name__).warning(f"mpitrain: this DDP model is not traced: {error}")
 
 
 class ModelHooks(Phases):

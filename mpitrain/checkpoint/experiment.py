@@ -25,7 +25,7 @@ import torch
 from torch.utils import data
 
 from mpitrain.checkpoint.settings import UNSET, attribute, differences, digest, plain
-from mpitrain.errors import Mismatch, UsageError
+from mpitrain.errors import Mismatch, ResultWarning, UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils import filesystem
 from mpitrain.utils.user_code import warn
@@ -179,7 +179,7 @@ class Experiment:
         differs = any(kind not in tolerated for kind, _ in found)
         if (finished and differs and not is_restart(directory)) or (own and worst == NAME):
             raise Mismatch(text)
-        warn(f"{text}. A different experiment= makes a shared directory an error")
+        warn(f"{text}. A different experiment= makes a shared directory an error", ResultWarning)
 
     def _has_other_command(self, saved: Any) -> bool:
         old = (saved or {}).get("values")

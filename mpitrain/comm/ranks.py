@@ -12,7 +12,7 @@ from typing import Any
 
 from mpitrain.comm import world
 from mpitrain.comm.alone import Alone
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils.user_code import warn
 
@@ -44,7 +44,7 @@ def resolve(comm: Any, *, together: bool = False, if_alone: str = "") -> Any:
         )
     rank, size = in_job()
     if if_alone and size > 1:
-        warn(f"rank {rank} of {size} works alone, so {if_alone}; {REMEDY}")
+        warn(f"rank {rank} of {size} works alone, so {if_alone}; {REMEDY}", ResultWarning)
     return None
 
 

@@ -9,7 +9,6 @@ A further pass of the same step continues from the pending values, and `discard`
 Methods do not communicate unless they say so.
 """
 
-import warnings
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping, Sequence
 from typing import Any, Protocol
@@ -20,7 +19,9 @@ from torch import Tensor
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, traits_of
+from mpitrain.errors import ResultWarning
 from mpitrain.utils import flatten
+from mpitrain.utils.user_code import warn
 
 STEPS_KEY = ":turn"  # stored key of the step count; the colon sets it off from parameter names
 EARLY_CHECK_STEPS, CHECK_STEPS = 8, 64  # check the residual every 8 steps until 64, then every 64
@@ -83,10 +84,11 @@ class ErrorFeedback:
         score = before + (3 if residual > norm else 1) if residual >= norm > 0 else 0
         self._scores[compressor] = score
         if before < WARN_SCORE <= score and rank == 0:
-            warnings.warn(
+            warn(
                 f"compressor={compressor!r}: the error-feedback residual is {residual / norm:.3g} "
                 "times the input and grows without end; send more (levels, share, a lower "
                 "threshold), or use a compressor without error feedback",
+                ResultWarning,
                 stacklevel=2,
             )
 
@@ -198,7 +200,7 @@ class ResidualBuffer:
     def _count_reset(self) -> None:
         self._resets += 1
         if self._resets == WARN_RESETS:
-            warnings.warn(
+            warn(
                 f"gradients were discarded {WARN_RESETS} times, which under FSDP2 resets the error "
                 "feedback; if that is frequent, freeze the model for such passes, or use 'int8'",
                 stacklevel=2,

@@ -4,7 +4,6 @@ Each process decides for itself, because the torch code gives the same bits. The
 device only in the check, and when it first sees the padding of a bucket.
 """
 
-import logging
 from functools import cache
 from importlib.util import find_spec
 from typing import Any, NamedTuple
@@ -14,6 +13,7 @@ from torch import Tensor
 
 from mpitrain import config
 from mpitrain.compressors.protocol import Gaps, Residual, hash_word
+from mpitrain.utils.log import get_logger
 
 BLOCK = 256  # values per scale of a block quantizer, and per program of a kernel
 DEVICE_TYPE = "cuda"  # ROCm too
@@ -103,7 +103,7 @@ def _passes(codec: Any, kernels: Kernels, device: torch.device, dtype: torch.dty
         _compare(codec, kernels, _sample().to(device, dtype))
     except Exception as error:
         cause = str(error).strip().rpartition("\n")[2]
-        logging.getLogger(__name__).warning(
+        get_logger(__name__).warning(
             f"mpitrain: {codec!r} uses torch operations on {device}, because its Triton kernels "
             f"failed ({type(error).__name__}: {cause}); MPITRAIN_TRITON=0 hides this note"
         )

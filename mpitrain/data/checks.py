@@ -31,6 +31,7 @@ from torch.utils.data import (
 )
 
 from mpitrain.comm import ranks
+from mpitrain.errors import ResultWarning
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
@@ -88,7 +89,8 @@ def _compare(comm: Group, divided: str, whole: str) -> None:
         warn(
             f"all {comm.size} ranks train on the same batches: divide the data with "
             "DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), batch_size)); "
-            "its weights= replaces a WeightedRandomSampler"
+            "its weights= replaces a WeightedRandomSampler",
+            ResultWarning,
         )
     first = all_divided[0]
     differing = (rank for rank, data in enumerate(all_divided) if data and first and data != first)
@@ -98,7 +100,8 @@ def _compare(comm: Group, divided: str, whole: str) -> None:
             f"rank {other} does not train on the data of rank 0: if each rank made its own random "
             "split, one validates on what another trains on. Use the same seed on all ranks: "
             "random_split(dataset, lengths, torch.Generator().manual_seed(0)), or seed torch, "
-            "numpy and Python's random before splitting"
+            "numpy and Python's random before splitting",
+            ResultWarning,
         )
 
 

@@ -21,7 +21,7 @@ from mpitrain.data import hdf5_times, staging
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding
 from mpitrain.data.hdf5_comparison import Comparison
 from mpitrain.data.hdf5_files import OPEN_FILES, FileLayout, OpenFile, open_file, probe, read
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
@@ -157,7 +157,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         if breaks:
             advice = "list the files in order of time, without gaps"
             advice += "" if self._sample_per_file else ", or pass across_files=False"
-            warn(f"{breaks[0]}, and windows join them (break 1 of {len(breaks)}); {advice}")
+            warn(
+                f"{breaks[0]}, and windows join them (break 1 of {len(breaks)}); {advice}",
+                ResultWarning,
+            )
         elif len(ends) < sum(a < b for a, b in pairwise(starts)) and paths == sorted(paths):
             _check_order(paths)
 
@@ -255,7 +258,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             array = encoding.decode(array, dtype)
         if encoding.prefilled and (array == encoding.default_fill).any():
             advice = "replace them in `transform`" if array.dtype.kind != "f" else DECODE_ADVICE
-            warn(f"{key!r} has missing values, as netCDF's fill {encoding.default_fill}; {advice}")
+            warn(
+                f"{key!r} has missing values, as netCDF's fill {encoding.default_fill}; {advice}",
+                ResultWarning,
+            )
         return array
 
     def _rows_of(self, array: Any, key: str) -> list[Any]:
@@ -288,7 +294,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 "after the dataset was created; create it again"
             )
         if found.gaps and not expected.gaps:
-            warn(found.gaps[0])
+            warn(found.gaps[0], ResultWarning)
         return file
 
     def _open_copy_or_source(self, number: int) -> OpenFile:
@@ -320,7 +326,10 @@ def _check_order(paths: list[str]) -> None:
     """Warn if sorting by name put 10.nc before 2.nc. Digits after a decimal point sort well."""
     key = {path: re.sub(r"(?<!\d)(?<!\d\.)\d+", lambda n: n[0].zfill(20), path) for path in paths}
     if jumps := [f"{a!r} into {b!r}" for a, b in pairwise(paths) if key[a] > key[b]]:
-        warn(f"windows continue from {jumps[0]}; give a list of the files in order of time")
+        warn(
+            f"windows continue from {jumps[0]}; give a list of the files in order of time",
+            ResultWarning,
+        )
 
 
 def _count_windows(files: list[tuple[int, int]], span: int, across: bool) -> list[tuple[int, int]]:

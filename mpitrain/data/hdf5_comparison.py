@@ -13,7 +13,7 @@ import numpy
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, MASKING, PACKING, Encoding
 from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, FileLayout
 from mpitrain.data.units import parse_units
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.utils.user_code import warn
 
 SEPARATE = "give each a dataset and transform of its own, and join them with ConcatDataset"
@@ -61,7 +61,10 @@ class Comparison:
         gaps = [text for layout in files.values() for text in layout.gaps]
         if gaps and not self._told_of_gaps:
             self._told_of_gaps = True
-            warn(gaps[0] + f" (the first of {len(gaps)} files with a warning)" * (len(gaps) > 1))
+            warn(
+                gaps[0] + f" (the first of {len(gaps)} files with a warning)" * (len(gaps) > 1),
+                ResultWarning,
+            )
 
     def _note_defaults(self, path: str, layout: FileLayout) -> None:
         """Note where an argument that the program has left out decides the samples."""

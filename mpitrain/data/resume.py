@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import copy
 import enum
-import logging
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol, TypeVar
 
@@ -21,8 +20,9 @@ import torch
 
 from mpitrain.comm import ranks
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.utils.log import RESULT, get_logger
 
-LOG = logging.getLogger("mpitrain.data")
+LOG = get_logger("mpitrain.data")
 Batch = TypeVar("Batch")
 
 
@@ -141,15 +141,16 @@ class Position:
             rollback()  # again: a wrapper may have loaded a batch
             self.warn(
                 f"resuming after the last batch of epoch {self.epoch}: its loop is empty, "
-                "and the code after the loop runs next"
+                "and the code after the loop runs next",
+                result=False,
             )
         self.phase = Phase.FINISHED
 
-    def warn(self, text: str) -> None:
-        """Log `text` on rank 0, once."""
+    def warn(self, text: str, result: bool = True) -> None:
+        """Log `text` on rank 0, once. `result`: samples or steps may be lost or repeated."""
         if self._rank == 0 and text not in self._warned:
             self._warned.add(text)
-            LOG.warning("%s", text)
+            LOG.warning("%s", text, extra=RESULT if result else None)
 
     def _check_last_save(self) -> None:
         """At the end of an epoch, warn if its last checkpoint would not resume exactly."""

@@ -15,7 +15,6 @@ gradients, so a flag is nonzero afterwards if any rank set it:
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import lru_cache
@@ -31,6 +30,7 @@ from mpitrain.gradients.bucket_assignment.remembered import Remembered, spans
 from mpitrain.gradients.pending import Pending
 from mpitrain.gradients.schedule import TABLE
 from mpitrain.utils.torch_compat import storage_use_count, version_of
+from mpitrain.utils.user_code import warn
 
 if TYPE_CHECKING:
     from mpitrain.executors.engine.control import Control
@@ -279,7 +279,7 @@ class GradState:
         elif self.shared and slot.holds(grad):
             return
         if grad.requires_grad:
-            warnings.warn(CREATE_GRAPH_WARNING, stacklevel=2)
+            warn(CREATE_GRAPH_WARNING, stacklevel=2)
             grad = grad.detach()
         if grad.layout is not torch.strided:  # from a module that does not declare sparse=True
             grad = grad.to_dense()

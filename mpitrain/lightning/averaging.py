@@ -11,6 +11,7 @@ from torch import Tensor
 
 from mpitrain.checkpoint.contents import rng
 from mpitrain.comm.replicas import average_differing, differing
+from mpitrain.errors import ResultWarning
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.digests import digest
 
@@ -78,7 +79,8 @@ class AveragingScope:
             if names := differing({name: digest(x) for name, x in held.items()}, self._method.comm):
                 rank_zero_warn(
                     f"{names[0]} differs between ranks after local steps: if it is a moving "
-                    "average, return it from the callback's state_dict() to have it averaged"
+                    "average, return it from the callback's state_dict() to have it averaged",
+                    ResultWarning,
                 )
 
     def _average(self, tensors: Mapping[str, Tensor]) -> None:

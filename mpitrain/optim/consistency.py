@@ -19,6 +19,7 @@ import torch
 
 from mpitrain.comm import replicas
 from mpitrain.data import checks
+from mpitrain.errors import ResultWarning
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.digests import are_close, has_mean, sketch
@@ -238,7 +239,8 @@ class DriftCheck:
                 f"the optimizer keeps stepping with unreduced gradients, first of {names[0]!r}, so "
                 "the ranks have different models unless the program averages them. Call the DDP "
                 "model itself, not its module, and run each step's last forward and backward "
-                "outside no_sync()"
+                "outside no_sync()",
+                ResultWarning,
             )
 
     def _trained_by(self, optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
@@ -280,7 +282,8 @@ class DriftCheck:
             is_reduced = id(self._params[names[rank]]) in self._reduced
             warn(
                 f"the ranks have different models: a weight of {names[rank]!r} differs between "
-                f"{self._noun} 0 and {self._noun} {rank}. {CAUSES if is_reduced else UNREDUCED}"
+                f"{self._noun} 0 and {self._noun} {rank}. {CAUSES if is_reduced else UNREDUCED}",
+                ResultWarning,
             )
 
 

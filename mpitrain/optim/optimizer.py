@@ -23,7 +23,7 @@ from mpitrain import trace
 from mpitrain.comm import replicas
 from mpitrain.comm.world import current
 from mpitrain.compressors.stats import Traffic
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, ModelTensors
 from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful, unpack
@@ -588,7 +588,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self.resume_plan(extra.get("plan", method.get("plan")))
             parts.strategy.state.load_state_dict(method)
         elif parts.strategy.stateful and isinstance(next(keys, 0), str):  # torch's own are numbers
-            warn(f"get_state_dict() drops the state of compressor and synchronizer: {USE_STATEFUL}")
+            warn(
+                f"get_state_dict() drops the state of compressor and synchronizer: {USE_STATEFUL}",
+                ResultWarning,
+            )
 
     def _lost_moments(self, loaded: dict[str, Any]) -> bool:
         """Say whether DCP has filled our own state dict: it replaces lists, but no empty dict."""

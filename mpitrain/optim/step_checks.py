@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from mpitrain.data import checks
+from mpitrain.errors import ResultWarning
 from mpitrain.executors.engine.control import FINGERPRINTS
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import disable_dynamo
@@ -55,7 +56,8 @@ class SameBatchesCheck:
             warn(
                 f"all {comm.size} ranks computed the same gradients in step {STEP}. Unless that is "
                 "intended, they read the same batches: divide the data with mpitrain.Sampler or "
-                "DistributedSampler, or seed each rank's data differently"
+                "DistributedSampler, or seed each rank's data differently",
+                ResultWarning,
             )
 
     def close(self) -> None:
@@ -95,7 +97,8 @@ class IdleOptimizerCheck:
                 f"the model has been trained for {self._passes} backward passes, but the optimizer "
                 "of its compressor or synchronizer no longer steps, so local steps are not "
                 "averaged and residuals are not applied: close() the method on all ranks, and set "
-                "it up again with the new optimizer"
+                "it up again with the new optimizer",
+                ResultWarning,
             )
 
     def close(self) -> None:

@@ -9,12 +9,11 @@ import multiprocessing
 import os
 import re
 import sys
-import warnings
 import zlib
 from dataclasses import dataclass
 
 from mpitrain.config import check_choice, gpu_order
-from mpitrain.errors import UsageError
+from mpitrain.errors import MPITrainRuntimeWarning, UsageError
 from mpitrain.runtime import (
     attempts,
     cleanup,
@@ -25,6 +24,7 @@ from mpitrain.runtime import (
 )
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import rdma, shared_memory
+from mpitrain.utils.user_code import warn
 
 # launcher: the variables of rank, size, rank on this node, ranks on this node; first match wins,
 # for each of the last two by itself: srun with Cray's MPI sets one of one row, one of another.
@@ -412,9 +412,9 @@ def _before_fork():
     if not _runs_mpi():
         return
     if hazard := rdma.fork_hazard():
-        warnings.warn(f"fork() after MPI_Init can corrupt memory or hang on this node: {hazard}. "
-                      "Give DataLoader multiprocessing_context='forkserver', which is the default "
-                      "here under `mpitrain launch`", RuntimeWarning, stacklevel=3)
+        warn(f"fork() after MPI_Init can corrupt memory or hang on this node: {hazard}. "
+             "Give DataLoader multiprocessing_context='forkserver', which is the default "
+             "here under `mpitrain launch`", MPITrainRuntimeWarning, stacklevel=3)
     elif rdma.active_ports():
         rdma.inherit_pinned_memory()
 

@@ -23,6 +23,7 @@ from mpitrain import config
 from mpitrain.errors import PeerFailed, Timeout
 from mpitrain.runtime import exit_hooks
 from mpitrain.utils import rdma, run_clock
+from mpitrain.utils.log import note
 
 MIN_INIT_SECONDS = 20.0  # a timeout chosen for collectives can be too short for ranks to start
 DRAIN_SECONDS = 5.0
@@ -143,10 +144,9 @@ def drain_output() -> None:
 
 
 def warn(rank: int, text: str) -> None:
-    """Print one line that names the rank and its node. Never raises."""
+    """Log one line that names the rank and its node. Never raises."""
     with contextlib.suppress(OSError, ValueError):
-        sys.stderr.write(f"mpitrain: rank {rank} on {os.uname().nodename}: {text}\n")
-        sys.stderr.flush()
+        note(f"mpitrain: rank {rank} on {os.uname().nodename}: {text}")
 
 
 def _call(MPI: ModuleType, name: str, *arguments: object) -> None:

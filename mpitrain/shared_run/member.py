@@ -8,7 +8,6 @@ Only the link of the verdict decides. Membership, elections and timeouts merely 
 """
 
 import io
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,8 +21,9 @@ from mpitrain.errors import Damaged, Error, Mismatch, SaveFailed, Unreadable, Us
 from mpitrain.shared_run import blocks, decisions
 from mpitrain.shared_run.decisions import LATE, MAX_JOBS, Range, RoundResult, WorkFile, patience
 from mpitrain.shared_run.store import FINISHED, SETTINGS, Store, read_record, write_record
+from mpitrain.utils.log import get_logger
 
-LOG = logging.getLogger("mpitrain.shared_run")
+LOG = get_logger("mpitrain.shared_run")
 CACHE_SECONDS = 90.0  # until a client must see a new file; NFS's acdirmax is 60 by default
 RECENT_ROUNDS = 8  # whose times count
 T = TypeVar("T")

@@ -29,6 +29,7 @@ from mpitrain.shared_run.member import LOG, Member
 from mpitrain.shared_run.store import FINISHING, STOPPED, Store
 from mpitrain.shared_run.weights import Weights
 from mpitrain.synchronizers.rounds import JobRounds, Tools
+from mpitrain.utils.log import RESULT
 
 if TYPE_CHECKING:
     from mpitrain.shared_run.run import SharedRun
@@ -199,6 +200,7 @@ class SharedRounds(JobRounds):
                 path,
                 self._run.directory,
                 "replaces those weights" if replaced else "reads the data from its start",
+                extra=RESULT,
             )
 
     def _train(self, sampler: Sampler, loader: Any) -> Iterator[Any]:

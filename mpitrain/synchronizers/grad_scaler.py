@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from mpitrain.errors import MPITrainDeprecationWarning
 from mpitrain.synchronizers.rank_status import Summary
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.private_names import require
@@ -39,7 +40,7 @@ class LossScale:
             warn(
                 "searching the call stack for the GradScaler is deprecated: pass scaler=scaler to "
                 "DistributedOptimizer",
-                DeprecationWarning,
+                MPITrainDeprecationWarning,
             )
         self._scaler = weakref.ref(scaler) if scaler is not None else self._scaler
         if attributes["found_inf"].item():

@@ -5,7 +5,6 @@ long. The converted values are in the parameter groups only while the optimizer 
 so schedulers, logs and checkpoints see the program's own.
 """
 
-import logging
 from math import sqrt
 from typing import Any
 from weakref import WeakSet
@@ -13,7 +12,8 @@ from weakref import WeakSet
 import torch
 from torch.optim import SGD, Adam, AdamW
 
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import state_holders
 from mpitrain.utils.user_code import warn
 
@@ -24,7 +24,7 @@ MUON_MOMENTUM = 0.8  # with less, Muon orthogonalizes mostly noise
 MAX_REPLICAS = 8  # beyond this, a higher rate loses more by drift than it gains
 Muon = getattr(torch.optim, "Muon", ())  # since torch 2.9
 Group = dict[str, Any]
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 _announced: WeakSet[Any] = WeakSet()  # optimizers
 
 
@@ -120,5 +120,6 @@ class InnerSettings:
             else:
                 warn(
                     f"{key} was set after a step had raised, while OneBitDiLoCo had converted it: "
-                    f"if a scheduler built on that, set it again; your last value was {old}"
+                    f"if a scheduler built on that, set it again; your last value was {old}",
+                    ResultWarning,
                 )

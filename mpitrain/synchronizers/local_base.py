@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-import warnings
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.synchronizers.grad_scaler import LossScale
 from mpitrain.synchronizers.inner_settings import InnerSettings
 from mpitrain.synchronizers.master_weights import on_master_weights
@@ -251,7 +250,8 @@ class LocalRounds(Rounds):
                 warn(
                     "the optimizer divides its state among the ranks, so with local steps each "
                     "parameter learns from the data of one rank only: use an optimizer that "
-                    "updates all parameters on every rank, such as torch.optim.Muon"
+                    "updates all parameters on every rank, such as torch.optim.Muon",
+                    ResultWarning,
                 )
         if background is not None and next_event(summary) == END_ROUND:
             background.start()
@@ -263,7 +263,7 @@ class LocalRounds(Rounds):
             self.extended_timeout.enter_context(comm.announce("a round of local steps"))
         if seconds > NOTICE_SECONDS and comm.rank == 0 and not self._warned:
             self._warned = True
-            warnings.warn(
+            warn(
                 f"a round of local steps takes {seconds:.0f} s, and a request to save and stop "
                 "takes effect only at its end: if the batch system gives less notice before its "
                 "time limit, take shorter rounds",
@@ -317,7 +317,7 @@ class UnsyncedWarning:
             f"or call {owner}.synchronize() on all ranks first"
         )
         # The compiler calls it while tracing; with fullgraph=True it would refuse a warning.
-        self._warn = torch.compiler.assume_constant_result(lambda: warn(text))
+        self._warn = torch.compiler.assume_constant_result(lambda: warn(text, ResultWarning))
         self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
     def evaluated(self, module: torch.nn.Module, args: object) -> None:

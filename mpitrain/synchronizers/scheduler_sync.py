@@ -18,7 +18,7 @@ import torch
 from torch.amp import GradScaler
 from torch.optim.lr_scheduler import LRScheduler
 
-from mpitrain.errors import UsageError
+from mpitrain.errors import MPITrainDeprecationWarning, ResultWarning, UsageError
 from mpitrain.utils.torch_compat import SCALED_STEP, SCALER_STEP
 from mpitrain.utils.user_code import warn
 
@@ -74,7 +74,8 @@ class SchedulerSync:
         if scheduled and all(isinstance(item, GradScaler) for item in objects):
             warn(
                 "the optimizer has a scheduler that is not registered, so ranks that made fewer "
-                f"steps cannot catch up with its schedule: {REGISTER}"
+                f"steps cannot catch up with its schedule: {REGISTER}",
+                ResultWarning,
             )
         return options, [(_name(item), _picklable(item.state_dict())) for item in objects]
 
@@ -88,7 +89,8 @@ class SchedulerSync:
         else:
             warn(
                 f"this rank has {[_name(item) for item in objects]} and cannot load the state of "
-                f"the leading rank's {[name for name, _ in states]}: {REGISTER} on all ranks"
+                f"the leading rank's {[name for name, _ in states]}: {REGISTER} on all ranks",
+                ResultWarning,
             )
         for group, theirs in zip(self._optimizer.param_groups, options, strict=True):
             group.update(theirs)
@@ -103,7 +105,7 @@ class SchedulerSync:
         found = [item for item in candidates if id(item) not in known]
         if found:
             text = f"searching the program for the {_name(found[0])} is deprecated: {REGISTER}"
-            warn(text, DeprecationWarning)
+            warn(text, MPITrainDeprecationWarning)
         return registered + found
 
 

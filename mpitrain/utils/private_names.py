@@ -7,7 +7,6 @@ them. An owner is a dotted path. With "()" behind a class, the names are attribu
 
 import functools
 import inspect
-import logging
 import pkgutil
 import sys
 from collections import defaultdict
@@ -16,6 +15,7 @@ from operator import attrgetter
 from typing import Any, TypeVar, cast
 
 from mpitrain.errors import NotInThisVersion
+from mpitrain.utils.log import get_logger
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -59,7 +59,7 @@ def require(feature: str) -> None:
 def is_available(feature: str) -> bool:
     """Return whether all names exist, for a feature that training can do without. Logs if not."""
     if problem := find_problem(feature):
-        logging.getLogger(__name__).warning("mpitrain: %s; continuing without it", problem)
+        get_logger(__name__).warning("mpitrain: %s; continuing without it", problem)
     return not problem
 
 

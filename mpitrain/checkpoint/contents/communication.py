@@ -22,6 +22,7 @@ from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.checkpoint.format.rawbytes import empty
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.storage.directory import LOG
+from mpitrain.utils.log import RESULT
 
 FOLDER = "/communication/"
 
@@ -58,12 +59,13 @@ def restore(comm, reader, optimizer):
     if not hasattr(optimizer, "load_communication_state"):
         if rows and comm.rank == 0:
             LOG.warning("%s holds per-rank error-feedback state (%s), which this optimizer cannot "
-                        "load", reader.index.name, rows[0])
+                        "load", reader.index.name, rows[0], extra=RESULT)
         kept = _kept(reader, document) if comm.rank == 0 else ()
         if kept:
             LOG.warning("%s holds compressor or synchronizer state (%s), which this optimizer "
                         "cannot load: wrap it in DistributedOptimizer, with the compressor and "
-                        "synchronizer of the saved run", reader.index.name, ", ".join(kept))
+                        "synchronizer of the saved run", reader.index.name, ", ".join(kept),
+                        extra=RESULT)
         return
     if rows and comm.rank == 0 and comm.size != saved:
         LOG.warning("the error-feedback residuals of %d ranks are spread evenly over %d", saved,

@@ -26,6 +26,7 @@ from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch
 from mpitrain.utils import torch_compat
+from mpitrain.utils.log import RESULT
 
 # The load logic of these accepts only the names and shapes that they save.
 STRICT = ("torch.nn.modules.", "torch.distributed.", "torch._dynamo.")
@@ -176,6 +177,7 @@ def verified(
             changed[0],
             len(changed),
             "so the saved values were put back" if restorable else "and its result is kept",
+            extra=RESULT,
         )
 
 

@@ -14,6 +14,7 @@ from mpitrain.checkpoint.contents.optimizers import SavedOptimizers, whole_state
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils import torch_compat
+from mpitrain.utils.log import RESULT
 from mpitrain.utils.optimizer_list import is_zero, members_of
 from mpitrain.utils.torch_compat import unwrapped_name as clean
 
@@ -116,7 +117,8 @@ def optimizer_state(optimizer, model):
     names_by_group = group_names(optimizer, model)  # after the collective: one rank may raise
     if "mpitrain" in state and not hasattr(optimizer, "full_state_dict"):
         LOG.warning("optimizer=%s wraps a DistributedOptimizer, whose compressor and synchronizer "
-                    "state is not saved: pass the DistributedOptimizer", type(optimizer).__name__)
+                    "state is not saved: pass the DistributedOptimizer", type(optimizer).__name__,
+                    extra=RESULT)
     names, groups = {}, []
     for group, called in zip(state["param_groups"], names_by_group, strict=True):
         names.update(zip(group["params"], called, strict=True))

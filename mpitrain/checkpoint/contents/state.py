@@ -6,7 +6,6 @@ import platform
 import re
 import socket
 import time
-import warnings
 from typing import NamedTuple
 
 import numpy
@@ -24,8 +23,9 @@ from mpitrain.checkpoint.format.dtypes import dtype_name
 from mpitrain.checkpoint.format.layout import LARGEST_TEXT, MARKERS, Entry, quoted
 from mpitrain.checkpoint.format.rawbytes import check_plain
 from mpitrain.checkpoint.format.tree import Tensors, encode
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.utils import torch_compat
+from mpitrain.utils.user_code import warn
 
 STATEFUL = ("scheduler", "scaler", "data")  # the parts with state_dict and load_state_dict
 
@@ -157,8 +157,9 @@ def _named_state(rank, objects):
     for name, state in named.items():
         if rank == 0 and isinstance(state, dict) and not state and hasattr(objects[name],
                                                                            "state_dict"):
-            warnings.warn(f"state[{name!r}] has an empty state_dict(), so nothing of it is saved; "
-                          "a metric of torchmetrics needs metric.persistent(True)", stacklevel=2)
+            warn(f"state[{name!r}] has an empty state_dict(), so nothing of it is saved; "
+                 "a metric of torchmetrics needs metric.persistent(True)",
+                 ResultWarning, stacklevel=2)
     return named
 
 

@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 
 from mpitrain.checkpoint.agree import works_alone
+from mpitrain.errors import ResultWarning
 from mpitrain.utils import run_clock
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.torch_compat import consolidated_shards, store_of, to_cpu
@@ -70,7 +71,10 @@ def _check_steps(optimizer: Any, shards: list[Any]) -> None:
 def _warn_once(optimizer: Any, problem: str) -> None:
     if problem not in _warned:
         _warned.add(problem)
-        warn(f"the state of ZeroRedundancyOptimizer {problem}; {REMEDY.format(optimizer.rank)}")
+        warn(
+            f"the state of ZeroRedundancyOptimizer {problem}; {REMEDY.format(optimizer.rank)}",
+            ResultWarning,
+        )
 
 
 def _gather(optimizer: Any) -> dict[str, Any]:

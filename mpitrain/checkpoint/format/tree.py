@@ -7,7 +7,6 @@ when it is saved, with its place in the tree.
 
 import base64
 import math
-import warnings
 from collections import Counter, OrderedDict
 from enum import Enum
 from functools import partial
@@ -21,6 +20,7 @@ from mpitrain.checkpoint.format.dtypes import DTYPES
 from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.errors import Damaged, UsageError
 from mpitrain.utils.torch_compat import module_metadata
+from mpitrain.utils.user_code import warn
 
 PLAIN = {float, bytes, list, tuple, dict, Counter, torch.dtype}
 SCALARS = {numpy.dtype(code).type: f"${code}"
@@ -91,13 +91,13 @@ def _encode_object(value, path, tensors):
                 "level of a module, under its own name and without __del__")
         if isinstance(value, Enum) and value != value.value:
             raise UsageError(f"{path}: {text}")
-        warnings.warn(text, stacklevel=2)
+        warn(text, stacklevel=2)
     plain = encode(described.pop("value"), path, tensors)
     try:
         return {"$typed": {**encode(described, f"{path}/%class", tensors), "value": plain}}
     except (UsageError, RecursionError):  # not refused: the program may need only the items
-        warnings.warn(f"{path} is a {type(value).__name__} with attributes that a checkpoint "
-                      "cannot hold, so it will load without its class", stacklevel=2)
+        warn(f"{path} is a {type(value).__name__} with attributes that a checkpoint "
+             "cannot hold, so it will load without its class", stacklevel=2)
         return plain
 
 

@@ -6,7 +6,6 @@ Not the checkpoints themselves: see `save` and `load`. Only rank 0 uses this, ap
 import contextlib
 import glob
 import json
-import logging
 import os
 import re
 import socket
@@ -16,8 +15,9 @@ from mpitrain.checkpoint.format.layout import SHARED_RUN, file_name, step_of
 from mpitrain.checkpoint.storage import fence, files
 from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem
+from mpitrain.utils.log import get_logger
 
-LOG = logging.getLogger("mpitrain.checkpoint")
+LOG = get_logger("mpitrain.checkpoint")
 FOREIGN_STALE = 48 * 3600  # seconds after which another host's unfinished file is taken for dead
 
 

@@ -15,13 +15,13 @@ the result makes its current stream wait: the host waits for neither.
 
 import contextlib
 import ctypes
-import sys
 from functools import cache
 from typing import Protocol
 
 from mpitrain.errors import UsageError
 from mpitrain.executors.devices import cuda_ipc
 from mpitrain.utils import gpu_threads
+from mpitrain.utils.log import note
 
 _taken = None   # the torch.device of this process, once chosen
 IS_MANAGED = 8  # CU_POINTER_ATTRIBUTE_IS_MANAGED
@@ -52,8 +52,8 @@ def take(local_rank):
             module.set_device(wanted)
             gpu_threads.select(wanted)
         except RuntimeError as error:  # another process has it for itself, say
-            print(f"mpitrain: local rank {local_rank} stays on the CPU, {wanted} cannot be used: "
-                  f"{error}", file=sys.stderr, flush=True)
+            note(f"mpitrain: local rank {local_rank} stays on the CPU, {wanted} cannot be used: "
+                 f"{error}")
             wanted = torch.device("cpu")
         _taken = wanted
     return _taken

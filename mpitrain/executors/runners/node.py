@@ -15,7 +15,6 @@ import copy
 import ctypes
 import mmap
 import os
-import sys
 import uuid
 from collections import Counter
 from typing import NamedTuple
@@ -26,6 +25,7 @@ from mpitrain.collectives.recursive import fixed_tree
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.executors.runners.dtypes import OPS
 from mpitrain.executors.watchdog.status import process_space
+from mpitrain.utils.log import note
 from mpitrain.utils.shared_memory import (  # noqa: F401, some are used as this module's
     BRIEF,
     BUDGET,
@@ -210,8 +210,7 @@ def open_slots(library, share, rank, team, chunk=CHUNK, where=WHERE):
 def _warn(rank, reason):
     if rank == 0 and reason not in _warned:
         _warned.add(reason)
-        print(f"mpitrain: ranks of a node exchange messages instead of shared slots: {reason}",
-              file=sys.stderr, flush=True)
+        note(f"mpitrain: ranks of a node exchange messages instead of shared slots: {reason}")
 
 
 def _make(where, nbytes):

@@ -9,11 +9,12 @@ from __future__ import annotations
 import ctypes
 import os
 import resource
-import sys
 import weakref
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from mpitrain.utils.log import note
 
 if TYPE_CHECKING:
     import torch
@@ -71,9 +72,7 @@ def _must_reserve() -> bool:
 def _note(cause: str) -> None:
     if _allocator.may_note:
         _allocator.may_note = False
-        print(
+        note(
             f"mpitrain: collectives within a node copy their data: {cause}, or set "
-            "MPITRAIN_MAPPED_BUFFERS=0 to hide this note",
-            file=sys.stderr,
-            flush=True,
+            "MPITRAIN_MAPPED_BUFFERS=0 to hide this note"
         )

@@ -2,7 +2,6 @@
 
 import os
 import socket
-import sys
 import uuid
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 from mpitrain.executors.watchdog import status
 from mpitrain.executors.watchdog.copies import REQUEST, SharedFiles
 from mpitrain.utils import filesystem
+from mpitrain.utils.log import note
 
 AllGather = Callable[[Any], list[Any]]  # has a deadline, for a file server may block a rank
 
@@ -40,10 +40,9 @@ def agree_on_layout(rank: int, all_gather: AllGather, run_dir: str) -> tuple[str
         nodes.setdefault(key, []).append(peer)
     first = rank == nodes[mine][0]
     if refused and first:
-        print(
+        note(
             f"mpitrain: rank {rank}: {refused!r} is not a private directory of this user; the "
-            f"status pages are in {directory!r}",
-            file=sys.stderr,
+            f"status pages are in {directory!r}"
         )
     shared = len(nodes) > 1 and _is_shared(rank, all_gather, run_dir, run, first)
     return run, directory, Layout(list(nodes).index(mine), list(nodes.values()), shared)

@@ -16,7 +16,7 @@ from mpitrain import compressors, synchronizers
 from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.replicas import broadcast_named, compare, differing
 from mpitrain.config import check_choice
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.optim.hooks import fsdp_checkpoint
 from mpitrain.optim.hooks.fsdp_hook import ShardReducer
 from mpitrain.optim.hooks.fsdp_internals import checked_units
@@ -246,7 +246,7 @@ def _check_local_step(optimizer: Any) -> None:
         if is_muon and isinstance(optimizer, OptimizerList):  # a single one was always accepted
             raise UsageError(text)
         if (is_muon or not has_known_step(each)) and dist.get_rank() == 0:
-            warn(text)
+            warn(text, ResultWarning)
 
 
 def _check_supported(compressor: Any, synchronizer: Any) -> None:

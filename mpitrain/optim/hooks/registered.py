@@ -25,7 +25,7 @@ from torch.optim.optimizer import (
 from mpitrain import compressors, trace
 from mpitrain.comm import replicas
 from mpitrain.compressors.stats import Traffic
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.hooks.discarded_gradients import DiscardedGradients, all_cleared
 from mpitrain.optim.method.dcp_state import Stateful, pack, unpack
@@ -224,7 +224,8 @@ class RegisteredMethod:
             self._warned = True
             warn(
                 f"gradients on rank {self.comm.rank} are not finite. With a GradScaler, pass "
-                f"scaler=scaler when you register the method; without it {consequence}"
+                f"scaler=scaler when you register the method; without it {consequence}",
+                ResultWarning,
             )
 
     def _before_any_step(self, optimizer: Optimizer) -> None:
@@ -355,7 +356,10 @@ class RegisteredMethod:
         if self._discarded is not None:
             self._discarded.roll_back()
         if self._stepped:
-            warn("state_dict() lacks a step of only some optimizers: call synchronize() first")
+            warn(
+                "state_dict() lacks a step of only some optimizers: call synchronize() first",
+                ResultWarning,
+            )
         return self._strategy.state.state_dict()
 
     def full_state_dict(self) -> dict[str, Any]:

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from mpitrain.compressors.error_feedback import STEPS_KEY
+from mpitrain.errors import ResultWarning
 from mpitrain.synchronizers.replica import wide_dtype
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.torch_compat import to_cpu, unwrapped_name
@@ -85,7 +86,8 @@ def unpack(state: StateDict, warns: bool) -> StateDict:
     if lost and warns:
         warn(
             f"load_state_dict drops saved state that was not read, as {', '.join(lost.values())}: "
-            "load it with the method that saved it, and save outside averaged_model()"
+            "load it with the method that saved it, and save outside averaged_model()",
+            ResultWarning,
         )
     return {**state, **record["entries"], "names": names, "kept": kept}
 
@@ -113,7 +115,8 @@ def unpack_shard(state: Any, place: Sequence[int], warns: bool) -> Any:
     if warns:
         warn(
             f"the state was saved on {state['shard'][1]} shards and lacks those for {place[1]}, so "
-            f"residuals and outer momentum are dropped. To keep them {USE_STATEFUL}"
+            f"residuals and outer momentum are dropped. To keep them {USE_STATEFUL}",
+            ResultWarning,
         )
     return {**state, "kept": {}, "owner": None, "shard": place}
 

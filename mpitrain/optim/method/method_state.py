@@ -14,6 +14,7 @@ from torch import Tensor
 
 from mpitrain import compressors
 from mpitrain.compressors.error_feedback import STEPS_KEY
+from mpitrain.errors import ResultWarning
 from mpitrain.optim.method.dcp_state import (
     USE_STATEFUL,
     Template,
@@ -183,7 +184,8 @@ class MethodState:
         if not self._rounds.resumable:
             warn(
                 "state_dict() lacks the updates that this synchronizer has in flight: "
-                "call synchronize() on all ranks first, or save with mt.Checkpoints"
+                "call synchronize() on all ranks first, or save with mt.Checkpoints",
+                ResultWarning,
             )
         state = self.collect()
         rank = self._comm.rank
@@ -234,7 +236,8 @@ class MethodState:
                 f"rank {rank} of {size} loads the state_dict() of rank {owner[0]} of {owner[1]}, "
                 f"so the {lost} of the other ranks are lost, with any optimizer state of their "
                 "own: save one on each rank, or call full_state_dict() on all ranks and save that; "
-                f"{USE_STATEFUL}"
+                f"{USE_STATEFUL}",
+                ResultWarning,
             )
 
     def _warn_if_incomplete(self, state: dict[str, Any]) -> None:
@@ -253,7 +256,8 @@ class MethodState:
                 warn(
                     f"the loaded state counts finished rounds but has no {what}, so zeros are "
                     f"used. That is right only after a change of method; {USE_STATEFUL}, whose "
-                    "load(checkpoint_id, key) also reads this checkpoint"
+                    "load(checkpoint_id, key) also reads this checkpoint",
+                    ResultWarning,
                 )
 
     def _uses(self, kind: str, note: str, index: int) -> bool:

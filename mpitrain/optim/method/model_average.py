@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from mpitrain.comm.replicas import average_tensors, differing
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.synchronizers.rounds import JobRounds, Rounds
 from mpitrain.utils.digests import are_close, digest, has_mean, sketch
@@ -249,7 +249,7 @@ class ModelAverage:
     def _warn(self, text: str) -> None:
         if self._comm.rank == 0 and not self._warned:
             self._warned = True
-            warn(text)
+            warn(text, ResultWarning)
 
 
 def _rounding(tensor: Tensor) -> float:

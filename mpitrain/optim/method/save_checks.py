@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
+from mpitrain.errors import ResultWarning
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.torch_compat import disable_dynamo
 from mpitrain.utils.user_code import warn
@@ -63,7 +64,7 @@ class SaveChecks:
     def warn_once(self, text: str) -> None:
         if self.warns and text not in self.given:
             self.given.add(text)
-            warn(text)
+            warn(text, ResultWarning)
 
     def close(self) -> None:
         _awaiting_step.discard(id(self))

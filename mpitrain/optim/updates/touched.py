@@ -7,7 +7,6 @@ A module's wait for its own parameters is as it should be and not told. Slow; to
 code alone while the modes are there.
 """
 
-import warnings
 from bisect import bisect_left, bisect_right
 from itertools import accumulate
 from operator import itemgetter
@@ -22,6 +21,7 @@ from mpitrain.utils.torch_compat import (
     top_function_mode,
     tree_leaves,
 )
+from mpitrain.utils.user_code import warn
 
 
 class Touched:
@@ -74,9 +74,9 @@ class Touched:
             name = self._names[id(param)]
             if (what, name) not in self._told:
                 self._told.add((what, name))
-                warnings.warn(f"{what} touched parameter {name!r}, whose update was in flight, and "
-                              "waited for it: the result is correct, but nothing overlaps; call "
-                              "optimizer.synchronize() first if that is intended", stacklevel=4)
+                warn(f"{what} touched parameter {name!r}, whose update was in flight, and "
+                     "waited for it: the result is correct, but nothing overlaps; call "
+                     "optimizer.synchronize() first if that is intended", stacklevel=4)
 
 
 class _Functions(TorchFunctionMode):
