@@ -18,7 +18,7 @@ def launch_with(size, *arguments, environ):
     """Run `mpitrain launch` on 3 ranks with one core and a /dev/shm of its own."""
     mount = [
         "unshare",
-        "-m",
+        "-rm",
         "sh",
         "-ec",
         'mount -t tmpfs -o size=$0 shm /dev/shm; exec "$@"',

@@ -378,7 +378,7 @@ staging.BLOCK_NBYTES = 65536
 staging.Progress.update = lambda *_: os.path.exists("disk/other") or Path("disk/other").write_bytes(
     bytes(600_000))
 stage("medium")
-subprocess.run("mount -o remount,ro disk".split(), check=True)
+subprocess.run("mount -o remount,bind,ro disk".split(), check=True)
 stage("small", "medium")
 """
 

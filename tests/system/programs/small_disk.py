@@ -41,7 +41,7 @@ def read_only():
     """Save once, then where nothing can be written."""
     checkpoints = Checkpoints(directory, keep=None)
     checkpoints.save(1, model=model)
-    subprocess.run(["mount", "-o", "remount,ro", directory], check=True)
+    subprocess.run(["mount", "-o", "remount,bind,ro", directory], check=True)
     for each in (checkpoints, Checkpoints(directory)):
         try:
             each.save(2, model=model)

@@ -19,12 +19,12 @@ subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", disk], check=Tr
 with Checkpoints(disk) as checkpoints:
     checkpoints.save(1, model=model)
 
-subprocess.run(["mount", "-o", "remount,ro", disk], check=True)
+subprocess.run(["mount", "-o", "remount,bind,ro", disk], check=True)
 with Checkpoints(disk) as checkpoints:
     assert checkpoints.load(model=model) == 1
     with pytest.raises(SaveFailed, match=f"{disk}' cannot be written: read-only"):
         checkpoints.save(2, model=model)
-    subprocess.run(["mount", "-o", "remount,rw", disk], check=True)
+    subprocess.run(["mount", "-o", "remount,bind,rw", disk], check=True)
     checkpoints.save(2, model=model)
 
 with contextlib.suppress(OSError):
