@@ -18,7 +18,8 @@ HEAD = """# Python API
 
 `mt` is `import mpitrain as mt`. `help()` and the site (`make docs`) explain every argument and
 member. All ranks must make a *collective* call; any rank may make a *local* call alone.
-Other modules are internal, but the import paths of earlier releases still work.
+Other modules are internal, but the import paths of earlier releases still work. Type checkers see
+`Any` for older parts, such as `init`, `Checkpoints` and `Sampler`, and may misjudge a collective.
 """
 TAIL = """## Horovod
 
