@@ -42,5 +42,5 @@ def test_damage_to_one_of_many_like_tensors_is_found(path):
         read_back(path)
     with h5py.File(path, "r+") as file:
         file["model/40"].attrs.modify("dtype", numpy.bytes_("int32"))
-    with pytest.raises(Damaged, match="/model/40 is .*int32"):
+    with pytest.raises(Damaged, match="/model/40 has the dtype 'int32'"):
         read_back(path)

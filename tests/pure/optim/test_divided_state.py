@@ -45,7 +45,7 @@ def train(net, optimizer):
 def warned(monkeypatch):
     texts = []
     for module in "optim.method.save_checks", "synchronizers.local_base":
-        monkeypatch.setattr(f"mpitrain.{module}.warn", texts.append)
+        monkeypatch.setattr(f"mpitrain.{module}.warn", lambda text, _: texts.append(text))
     return texts
 
 

@@ -55,7 +55,7 @@ def nothing(net, rank, step):
 @pytest.mark.long
 def test_models_that_part_are_told_once_and_named(monkeypatch, change, options, parts):
     said = []
-    monkeypatch.setattr(consistency, "warn", said.append)
+    monkeypatch.setattr(consistency, "warn", lambda text, category: said.append(text))
     torch.manual_seed(0)
     nets = [Net(**options) for _ in range(SIZE)]
 
@@ -76,7 +76,7 @@ def test_models_that_part_are_told_once_and_named(monkeypatch, change, options, 
 @pytest.mark.long
 def test_each_block_of_a_large_parameter_is_compared_also_with_a_deferred_update(monkeypatch):
     said = []
-    monkeypatch.setattr(consistency, "warn", said.append)
+    monkeypatch.setattr(consistency, "warn", lambda text, category: said.append(text))
     monkeypatch.setattr(consistency, "SAMPLE_ELEMENTS", 2048)
 
     def program(comm):

@@ -15,9 +15,13 @@ SOURCES = [
 def alarms():
     """Yield the list of this process's messages."""
     texts = []
-    log = mock.Mock(warning=lambda text, *values: texts.append(text % values))
+    log = mock.Mock(warning=lambda text, *values, **_: texts.append(text % values))
+
+    def warn(text, *category, **options):
+        texts.append(text)
+
     with ExitStack() as patches:
         for name in SOURCES:
-            patches.enter_context(mock.patch(f"mpitrain.{name}", texts.append))
+            patches.enter_context(mock.patch(f"mpitrain.{name}", warn))
         patches.enter_context(mock.patch("mpitrain.checkpoint.contents.hyperparameters.LOG", log))
         yield texts
