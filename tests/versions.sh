@@ -29,6 +29,7 @@ on_ranks() {
 }
 on_ranks 2 tests/mpi/test_{verbs,optimizer,checkpoint,backend}.py -m "not long"
 on_ranks 8 tests/mpi/test_fsdp_meshes.py
+"$python" -m pytest -q -m "not rare" tests/pure/utils/test_private_names.py
 if [ "$1" = lowest ]; then
     on_ranks 4 tests/mpi/test_{fsdp,ddp_nodes,dcp,several_optimizers}.py -m "not gloo_mesh"
 else

@@ -35,7 +35,8 @@ def wrap_rendezvous(scheme: str, function: Callable[..., Any]) -> None:
 def wrap_function(name: str, function: Callable[..., Any]) -> None:
     """Make torch.distributed's `name` call function(the original, ...)."""
     package = sys.modules["torch.distributed"]
-    original = getattr(package, name)
+    if (original := getattr(package, name, None)) is None:
+        return
     wrapper = functools.wraps(original)(functools.partial(function, original))
     for module in (package, sys.modules[MODULE]):
         setattr(module, name, wrapper)

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from mpitrain import errors
 
 works_alone = ContextVar("works_alone", default=False)  # whether the running function has one rank
+OURS = errors.Error, errors.ResultWarning  # keep their class; the second if a filter raises it
 
 
 def on_all(comm, function, kind):
@@ -36,7 +37,7 @@ def described(error):
     if isinstance(error, OSError) and error.strerror:
         return error.strerror.lower() + (f": {error.filename!r}" if error.filename else "")
     text = " ".join(str(error).split())
-    return text if isinstance(error, errors.Error) else f"{type(error).__name__}: {text}"
+    return text if isinstance(error, OURS) else f"{type(error).__name__}: {text}"
 
 
 def _run(comm, function, kind):
@@ -45,7 +46,7 @@ def _run(comm, function, kind):
         with comm.announce("a checkpoint"):
             return function(), None, None
     except Exception as error:  # noqa: BLE001 - whatever it is, the others must hear of it
-        kind = type(error) if isinstance(error, errors.Error) else kind
+        kind = type(error) if isinstance(error, OURS) else kind
         where = f"rank {comm.rank} of {comm.size}: " if comm.size > 1 else ""
         return None, (kind, where + described(error)), error
     finally:

@@ -34,7 +34,7 @@ from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
 from mpitrain.utils.dtensors import reshard
-from mpitrain.utils.log import RESULT
+from mpitrain.utils.log import log_result
 
 POLL = 0.05  # seconds between two looks at a save that is under way
 SLOW = 0.1   # seconds of waiting for an earlier save that are worth a warning
@@ -344,9 +344,9 @@ class Checkpoints:
         rank, size = in_job()
         if self._may_join and size > 1 and rank < 2 and not self._warned_of_alone:
             self._warned_of_alone = True
-            LOG.warning("rank %d of %d works alone, so a checkpoint in %s holds the state and "
-                        "random generators of one rank only; %s", rank, size,
-                        self._directory.path, REMEDY, extra=RESULT)
+            log_result(LOG, "rank %d of %d works alone, so a checkpoint in %s holds the state and "
+                       "random generators of one rank only; %s", rank, size,
+                       self._directory.path, REMEDY)
 
     def _choose_writers(self, required=False):
         """Check the directory on all ranks, and decide whether rank 0 writes alone."""
@@ -393,9 +393,9 @@ class Checkpoints:
         found = set(map(step_of, preferred - own))
         if found - self._beyond:
             self._beyond |= found
-            LOG.warning("%s holds step %d of another run, which load() would choose instead of "
-                        "step %d: give each run its own directory", self._directory.path,
-                        max(found), step, extra=RESULT)
+            log_result(LOG, "%s holds step %d of another run, which load() would choose instead of "
+                       "step %d: give each run its own directory", self._directory.path,
+                       max(found), step)
         return [name for name in beyond if name in own]
 
     def _can_hand_over(self, model):

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from mpitrain.checkpoint.agree import described, on_all, on_root
+from mpitrain.checkpoint.agree import OURS, described, on_all, on_root
 from mpitrain.checkpoint.contents import (
     communication,
     dtensors,
@@ -35,7 +35,7 @@ from mpitrain.checkpoint.reading.read_errors import reading
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.reading.verify import verify_blocks
 from mpitrain.checkpoint.storage.directory import LOG
-from mpitrain.errors import Damaged, Error, Mismatch, Unreadable, UsageError
+from mpitrain.errors import Damaged, Mismatch, Unreadable, UsageError
 from mpitrain.utils import torch_compat
 from mpitrain.utils.filesystem import LookupCache
 
@@ -220,7 +220,7 @@ def _misfit(reader, before="", after=""):
         with reading(reader.index.name):
             yield
     except Exception as error:
-        if isinstance(error, Error) and not isinstance(error, (Mismatch, UsageError)):
+        if isinstance(error, OURS) and not isinstance(error, (Mismatch, UsageError)):
             raise
         raise Mismatch(before + described(error) + after) from error
 

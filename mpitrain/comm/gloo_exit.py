@@ -46,7 +46,7 @@ def name_ended_rank() -> None:
         with suppress(RuntimeError):
             if store.check([KEY]):
                 text = cause.ENDED_EARLY.format(store.get(KEY).decode())
-                mpi_lifecycle.warn(launch.identity().rank, text)
+                mpi_lifecycle.warn(launch.identity().rank, text, urgent=True)
                 mpi_lifecycle.drain_output()  # MPI_Abort follows
                 return
 

@@ -176,7 +176,8 @@ def _before_finalize():
     # In `finally: MPI.Finalize()`, the program's exception is why the ranks do not meet.
     cause, failure = sys.exc_info()[1], _world._engine.broken
     if isinstance(cause, Exception):  # another rank may end the job before it is raised
-        mpi_lifecycle.warn(launch.identity().rank, f"MPI.Finalize() while handling {cause!r}")
+        text = f"MPI.Finalize() while handling {cause!r}"
+        mpi_lifecycle.warn(launch.identity().rank, text, urgent=True)
     try:
         shutdown()
     except Error as error:

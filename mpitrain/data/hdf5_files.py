@@ -15,11 +15,11 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
+from threading import RLock
 from typing import Any, NamedTuple
 
 import h5py
 import numpy
-from h5py._objects import phil
 
 from mpitrain.data import hdf5_storage as storage
 from mpitrain.data import netcdf
@@ -32,6 +32,7 @@ from mpitrain.data.hdf5_attributes import (
 )
 from mpitrain.data.hdf5_times import Ends
 from mpitrain.errors import UsageError
+from mpitrain.utils.private_names import lookup
 
 MAX_OPEN_FILES = 128
 MAX_CACHE_NBYTES = 256 << 20  # of the chunk caches of all open files
@@ -411,7 +412,7 @@ class FileCache:
         # h5py's own reentrant lock. A second lock could deadlock with it, since a dataset's __del__
         # can call `close` inside h5py. Also, h5py 3.10 does not take it for a fork, so a worker
         # would inherit it locked from another thread, such as one that writes a checkpoint.
-        self._lock = phil
+        self._lock = lookup("forking while a thread uses HDF5", "h5py._objects.phil", RLock())
         os.register_at_fork(
             before=self._before_fork,
             after_in_parent=self._lock.release,

@@ -212,10 +212,10 @@ def _watch_loader(frame: FrameType) -> dict[str, Any] | None:
     holding them keeps no worker process alive. `_next_data` is wrapped to see the last batch,
     which workers have prefetched from the Sampler earlier.
     """
-    private_names.require(torch_compat.LOADERS)
     loader: Any = frame.f_locals.get("self")
     if not type(loader).__name__.endswith("DataLoaderIter"):
         return None
+    private_names.require(torch_compat.LOADERS)
     if hasattr(type(loader), NEXT_DATA) and NEXT_DATA not in vars(loader):
         loader_ref: Callable[[], Any] = weakref.ref(loader)
 

@@ -20,7 +20,7 @@ import torch
 
 from mpitrain.comm import ranks
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.utils.log import RESULT, get_logger
+from mpitrain.utils.log import get_logger, log_result
 
 LOG = get_logger("mpitrain.data")
 Batch = TypeVar("Batch")
@@ -150,7 +150,10 @@ class Position:
         """Log `text` on rank 0, once. `result`: samples or steps may be lost or repeated."""
         if self._rank == 0 and text not in self._warned:
             self._warned.add(text)
-            LOG.warning("%s", text, extra=RESULT if result else None)
+            if result:
+                log_result(LOG, "%s", text)
+            else:
+                LOG.warning("%s", text)
 
     def _check_last_save(self) -> None:
         """At the end of an epoch, warn if its last checkpoint would not resume exactly."""

@@ -12,6 +12,8 @@ from typing import Any
 
 from torch import Tensor
 
+from mpitrain.errors import ResultWarning
+
 from . import internals
 from .framework import PACKAGE, Callback, callbacks, is_overridden, rank_zero_warn
 
@@ -194,7 +196,8 @@ class LoopPosition:
         if lost:
             rank_zero_warn(
                 f"the resumed epoch {self._epoch} may differ from an uninterrupted one: "
-                f"{'; '.join(lost)}. To avoid this, save at the end of an epoch"
+                f"{'; '.join(lost)}. To avoid this, save at the end of an epoch",
+                ResultWarning,
             )
 
 

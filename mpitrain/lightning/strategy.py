@@ -23,7 +23,7 @@ from mpitrain.checkpoint.experiment import check_name, note_requeue, note_result
 from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data.worker_signals import protect_if_loader
-from mpitrain.errors import NotInThisVersion, UsageError
+from mpitrain.errors import NotInThisVersion, ResultWarning, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.runtime import launch, steps
@@ -494,7 +494,8 @@ class MPITrainStrategy(DDPStrategy):
         elif method_state is not None and method_state["kept"]:
             rank_zero_warn(
                 "the checkpoint's residuals or outer momentum are dropped: MPITrainStrategy has no "
-                "compressor or synchronizer"
+                "compressor or synchronizer",
+                ResultWarning,
             )
 
     def _resume(self, entry: dict[str, Any]) -> None:

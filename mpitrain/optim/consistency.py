@@ -25,7 +25,7 @@ from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.digests import are_close, has_mean, sketch
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.torch_compat import disable_dynamo
+from mpitrain.utils.torch_compat import disable_dynamo, scale_if_any
 from mpitrain.utils.user_code import warn
 
 DRIFT_INTERVAL = 31  # messages; a prime, so that steps of several backward passes are sampled too
@@ -112,7 +112,7 @@ class Hyperparameters:
 
     def checksum(self, scaler: Any, memory_format: str, groups: Sequence[Any] = ()) -> Checksum:
         """Return the checksum of `groups`, by default those of the optimizer."""
-        self.scale = getattr(scaler, "_scale", None)  # a disabled scaler has none
+        self.scale = None if scaler is None else scale_if_any(scaler)
         objects: list[Any] = [self.scale, memory_format]
         for group, keys in zip(groups or self._optimizer.param_groups, self._keys, strict=True):
             objects += map(group.get, keys)

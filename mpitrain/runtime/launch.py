@@ -192,7 +192,7 @@ def finalize(exit_code=0):
         code = exit_code or int(failed_rank >= 0)  # mpiexec may report whichever rank exits first
         mpi_lifecycle.warn(me.rank, f"MPI_Finalize has not returned after {seconds:g} s "
                          "(MPITRAIN_FINALIZE_TIMEOUT); all ranks have finished, so this one exits "
-                         f"with code {code}, without closing its files")
+                         f"with code {code}, without closing its files", urgent=True)
         # The launcher needs a record: Open MPI's mpiexec can deadlock at an exit in MPI_Finalize.
         if launched() and failed_rank < 0:
             outcome.note_finalize_timeout(launched())

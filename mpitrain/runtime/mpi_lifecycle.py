@@ -23,7 +23,7 @@ from mpitrain import config
 from mpitrain.errors import PeerFailed, Timeout
 from mpitrain.runtime import exit_hooks
 from mpitrain.utils import rdma, run_clock
-from mpitrain.utils.log import note
+from mpitrain.utils.log import note, write_line
 
 MIN_INIT_SECONDS = 20.0  # a timeout chosen for collectives can be too short for ranks to start
 DRAIN_SECONDS = 5.0
@@ -48,7 +48,7 @@ def initialize(MPI: ModuleType, level: str, rank: int, timeout: float | None = N
     warn_after = min(environment.warn_after, seconds)
     required = getattr(MPI, f"THREAD_{level.upper()}")
     provided = ctypes.c_int()
-    with after(warn_after, lambda: warn(rank, explain(warn_after))):
+    with after(warn_after, lambda: warn(rank, explain(warn_after), urgent=True)):
         with after(seconds, lambda: exit_hooks.fail(Timeout(explain(seconds)), rank)):
             _call(MPI, "MPI_Init_thread", None, None, required, ctypes.byref(provided))
     before_finalize(MPI, stop_threads)
@@ -105,7 +105,8 @@ def _await_all(MPI: ModuleType, failed: bool) -> int | None:
     while not request.Test():
         if run_clock.now() - start > seconds:  # a rank initialized by mpi4py never calls this
             late = f"another rank still runs {seconds:g} s after this one has finished"
-            warn(MPI.COMM_WORLD.rank, f"{late}; waiting for it in MPI_Finalize, without a deadline")
+            text = f"{late}; waiting for it in MPI_Finalize, without a deadline"
+            warn(MPI.COMM_WORLD.rank, text, urgent=True)
             return None
         time.sleep(0.001)
     return _failed[0]
@@ -143,10 +144,11 @@ def drain_output() -> None:
                 time.sleep(0.005)
 
 
-def warn(rank: int, text: str) -> None:
-    """Log one line that names the rank and its node. Never raises."""
+def warn(rank: int, text: str, urgent: bool = False) -> None:
+    """Log one line that names the rank and its node; print it in any case if `urgent`."""
+    line = f"mpitrain: rank {rank} on {os.uname().nodename}: {text}"
     with contextlib.suppress(OSError, ValueError):
-        note(f"mpitrain: rank {rank} on {os.uname().nodename}: {text}")
+        (write_line if urgent else note)(line)
 
 
 def _call(MPI: ModuleType, name: str, *arguments: object) -> None:

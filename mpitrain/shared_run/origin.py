@@ -13,6 +13,7 @@ from mpitrain.shared_run.decisions import Range
 from mpitrain.shared_run.member import LOG
 from mpitrain.shared_run.store import SETTINGS, Store
 from mpitrain.shared_run.weights import Weights
+from mpitrain.utils.log import log_result
 
 KEY = "start_from"  # in the settings, relative to the run's directory
 
@@ -44,7 +45,9 @@ def load(
         group.update({key: value for key, value in own.items() if f"optimizer.{key}" in changed})
     trained = blocks.trained(store, record["round"], record)
     if record["samples"] and ("sampler" in changed or not trained):
-        LOG.warning("%s has no position for this sampler: the data is read from its start", path)
+        log_result(
+            LOG, "%s has no position for this sampler: the data is read from its start", path
+        )
         trained = []
     return record["samples"], trained
 

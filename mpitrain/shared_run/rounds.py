@@ -29,7 +29,7 @@ from mpitrain.shared_run.member import LOG, Member
 from mpitrain.shared_run.store import FINISHING, STOPPED, Store
 from mpitrain.shared_run.weights import Weights
 from mpitrain.synchronizers.rounds import JobRounds, Tools
-from mpitrain.utils.log import RESULT
+from mpitrain.utils.log import log_result
 
 if TYPE_CHECKING:
     from mpitrain.shared_run.run import SharedRun
@@ -194,13 +194,13 @@ class SharedRounds(JobRounds):
         before = path and self._learner.digests()
         yield
         if path and ((replaced := before != self._learner.digests()) or not self._samples):
-            LOG.warning(
+            log_result(
+                LOG,
                 "the program has loaded %s, but %s %s; to continue from that checkpoint, give it "
                 "to SharedRun as start_from, with a new directory",
                 path,
                 self._run.directory,
                 "replaces those weights" if replaced else "reads the data from its start",
-                extra=RESULT,
             )
 
     def _train(self, sampler: Sampler, loader: Any) -> Iterator[Any]:

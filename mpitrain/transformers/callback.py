@@ -69,12 +69,12 @@ class Callback(TrainerCallback):
         trainer.callback_handler.callbacks.insert(0, _FirstCallback(trainer, self))
         for name in LOADER_METHODS:  # no event comes between an evaluation's loader and its workers
             setattr(trainer, name, partial(_protected_loader, getattr(trainer, name)))
-        if not is_available(internals.RESUMING):
-            return
-        for name in () if trainer.is_fsdp_enabled else WEIGHT_METHODS:
-            setattr(trainer, name, partial(_load_renamed, trainer, getattr(trainer, name)))
-        load_state = getattr(trainer, internals.LOAD_STATE)
-        setattr(trainer, internals.LOAD_STATE, partial(self._find_position, load_state))
+        is_available(internals.RESUMING)  # say now, and not at the next start, that it is not
+        wrappers = dict.fromkeys(WEIGHT_METHODS, partial(_load_renamed, trainer))
+        wrappers = {} if trainer.is_fsdp_enabled else wrappers
+        for name, wrapper in {**wrappers, internals.LOAD_STATE: self._find_position}.items():
+            if hasattr(trainer, name):
+                setattr(trainer, name, partial(wrapper, getattr(trainer, name)))
 
     def _find_position(self, load_state: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Return the epoch and the batches to skip. Trainer assumes a stream's first pass."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import math
-import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,6 +27,7 @@ from mpitrain.transformers.checkpoints import KEY, Saved
 from mpitrain.transformers.internals import GPU_COUNT, MODEL_SOURCE
 from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.dtensors import is_dtensor
+from mpitrain.utils.log import note
 from mpitrain.utils.user_code import warn
 
 OPTIMIZER_ARGUMENTS = ["weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon"]
@@ -64,7 +64,7 @@ class Start(NamedTuple):
 
 def say(trainer: Trainer, text: str) -> None:
     if trainer.is_world_process_zero():
-        print(f"mpitrain: {text}", file=sys.stderr)
+        note(f"mpitrain: {text}")
 
 
 def plan_start(

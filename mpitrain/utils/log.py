@@ -7,7 +7,6 @@ import warnings
 from mpitrain.errors import MPITrainUserWarning, MPITrainWarning, ResultWarning
 
 ROOT = logging.getLogger("mpitrain")
-RESULT = {"category": ResultWarning}  # the `extra` of a record
 _copied: set[str] = set()
 
 
@@ -18,13 +17,26 @@ def get_logger(name: str) -> logging.Logger:
     return logger
 
 
+def log_result(logger: logging.Logger, text: str, *values: object) -> None:
+    """Log that the result may be wrong, or raise if a filter of ours says so, at any log level."""
+    action = _find_action(text % values, ResultWarning, MPITrainWarning)
+    if action == "error":
+        raise ResultWarning(text % values)
+    if action != "ignore":
+        logger.warning(text, *values, stacklevel=2)
+
+
 def note(text: str) -> None:
-    """Log a line about the machine. It goes to stderr, unless the program has configured ROOT."""
+    """Write a line to stderr, or log it if the program has configured ROOT."""
     if ROOT.handlers or ROOT.level:
         get_logger("mpitrain.runtime").warning("%s", text)
     elif _find_action(text, MPITrainUserWarning, MPITrainWarning) != "ignore":
-        sys.stderr.write(f"{text}\n")
-        sys.stderr.flush()
+        write_line(text)
+
+
+def write_line(text: str) -> None:
+    sys.stderr.write(f"{text}\n")  # in one piece, because ranks share the stream
+    sys.stderr.flush()
 
 
 def copy_warning(text: str, category: type[Warning]) -> None:
@@ -34,22 +46,21 @@ def copy_warning(text: str, category: type[Warning]) -> None:
         record = ROOT.makeRecord(ROOT.name, logging.WARNING, "", 0, text, (), None)
         for handler in ROOT.handlers:
             is_console = getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
+            is_console |= hasattr(handler, "console")  # as Rich's
             if max(ROOT.level, handler.level) <= logging.WARNING and not is_console:
                 handler.handle(record)
 
 
 def _passes_filters(record: logging.LogRecord) -> bool:
-    category = getattr(record, "category", MPITrainUserWarning)
-    action = _find_action(record.getMessage(), category, MPITrainWarning)
-    if action == "error" and category is ResultWarning:
-        raise ResultWarning(record.getMessage())
+    action = _find_action(record.getMessage(), MPITrainUserWarning, MPITrainWarning)
     return action != "ignore" or record.levelno != logging.WARNING
 
 
 def _find_action(text: str, category: type[Warning], base: type[Warning]) -> str:
     """Return the action of the first filter that matches, of those for subclasses of `base`."""
-    for action, pattern, kind, module, _ in warnings.filters:
-        applies = issubclass(category, kind) and issubclass(kind, base) and module is None
-        if applies and (pattern is None or pattern.match(text)):
+    for action, pattern, kinds, module, _ in warnings.filters:
+        named = kinds if isinstance(kinds, tuple) else (kinds,)
+        applies = any(issubclass(category, kind) and issubclass(kind, base) for kind in named)
+        if applies and module is None and (pattern is None or pattern.match(text)):
             return action
     return "default"

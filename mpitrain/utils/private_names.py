@@ -22,6 +22,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 # Library: the module with its private names, and the newest version that was tested.
 LIBRARIES = {
     "torch": ("mpitrain.utils.torch_compat", "2.16"),
+    "h5py": ("mpitrain.data.hdf5_files", "3.16"),
     "lightning": ("mpitrain.lightning.internals", "2.6"),
     "pytorch_lightning": ("mpitrain.pytorch_lightning.internals", "2.6"),
     "transformers": ("mpitrain.transformers.internals", "5.27"),
@@ -103,11 +104,21 @@ def _exists(owner: str, name: str) -> bool:
         found = pkgutil.resolve_name(owner.removesuffix("()"))
     except (ImportError, AttributeError):
         return False
-    if not owner.endswith("()"):
-        return any(hasattr(found, each) for each in name.split("|"))
-    # Creating an object may need a process group or a GPU, so look for the name in its methods.
-    members = [x for cls in getattr(found, "__mro__", ()) for x in vars(cls).values()]
-    members += [member.fget for member in members if isinstance(member, property)]
-    methods = map(inspect.unwrap, filter(inspect.isfunction, members))
-    codes = [method.__code__ for method in methods if inspect.isfunction(method)]
-    return any(x in code.co_names + code.co_consts for code in codes for x in name.split("|"))
+    names = name.split("|")
+    if any(hasattr(found, each) for each in names):
+        return True
+    return owner.endswith("()") and any(_may_use(x, names) for x in getattr(found, "__mro__", ()))
+
+
+def _may_use(cls: type, names: list[str]) -> bool:
+    """Look in the methods' code, because creating an object may need a process group or a GPU."""
+    members = [x.fget if isinstance(x, property) else x for x in vars(cls).values()]
+    known = {*LIBRARIES, *sys.stdlib_module_names, cls.__module__.partition(".")[0]}
+    for method in map(inspect.unwrap, filter(inspect.isfunction, members)):
+        # A program may have replaced the method that held the name, as a profiler does.
+        package = str(getattr(method, "__module__", "")).partition(".")[0]
+        if not inspect.isfunction(method) or package not in known:
+            return True
+        if any(name in method.__code__.co_names + method.__code__.co_consts for name in names):
+            return True
+    return False

@@ -1,8 +1,8 @@
 """Every private name of torch that mpitrain uses, with the feature that needs it.
 
 Importing this loads no more of torch than `import torch` does, and no missing name fails it. Two
-kinds of names are only declared here: the methods that we override, and those of `backend/c10d.py`,
-which must work while torch is being imported.
+kinds of names are only declared here: the methods that we override, and those of `backend/c10d.py`
+and `runtime/loader_workers.py`, which run before torch is imported.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ LOADERS = "resuming a Sampler without batches()"
 LOADING = "loading a model"
 BATCH_NORM = "SyncBatchNorm"
 BACKEND = "the torch.distributed backend"
-RARE_CALLS = "coalescing collectives or receiving from any rank"
+RARE_CALLS = "coalescing, receiving from any rank or a built-in hook of DDP"
 FSDP = "a method under FSDP2"
 
 tree_leaves = lookup("finding tensors in containers", "torch.utils._pytree.tree_leaves")
@@ -50,7 +50,7 @@ extract_tensors = lookup("futures of any GPU object", "torch._jit_internal._extr
 use_count = lookup("sharing buffers", "torch.Tensor._use_count")
 
 # Tensor subclasses
-disable_torch_function = torch._C.DisableTorchFunctionSubclass
+disable_torch_function = lookup(DEFERRED, "torch._C.DisableTorchFunctionSubclass")
 disabled_torch_function = lookup(DEFERRED, "torch._C._disabled_torch_function_impl")
 wrapper_subclass = lookup(DEFERRED, "torch.Tensor._make_wrapper_subclass")
 forbid_data_ptr = lookup(DEFERRED, "torch._C._set_throw_on_mutable_data_ptr")
@@ -75,6 +75,11 @@ growth_tracker_of = getter(SCALING, "torch.amp.GradScaler()._growth_tracker")
 scaler_states = getter(SCALING, "torch.amp.GradScaler()._per_optimizer_states")
 SCALED_STEP = getattr(lookup(SCALING, "torch.amp.GradScaler._maybe_opt_step"), "__code__", None)
 SCALER_STEP = torch.amp.GradScaler.step.__code__
+
+
+@needs("comparing loss scales", "torch.amp.GradScaler()", "_scale", default=None)
+def scale_if_any(scaler: Any) -> Any:
+    return getattr(scaler, "_scale", None)  # a disabled scaler has none
 
 
 def drop_step_hooks(copy: Any) -> None:
@@ -225,7 +230,6 @@ _C10D, _GROUP = "torch.distributed.distributed_c10d", "torch.distributed.Process
 _DDP = "torch.nn.parallel.distributed.DistributedDataParallel"
 declare(BACKEND, _C10D, "_new_process_group_helper _MPI_AVAILABLE")
 declare(BACKEND, "torch.distributed.rendezvous", "_rendezvous_handlers")
-declare(BACKEND, "torch.distributed", "_register_builtin_comm_hook")
 set_unwrap_func = lookup(BACKEND, "torch.futures.Future._set_unwrap_func")
 declare(BACKEND, "torch.Tensor", "_make_wrapper_subclass")
 declare(BACKEND, "torch._C", "_disabled_torch_function_impl _current_graph_task_id")
@@ -234,7 +238,8 @@ declare(BACKEND, _GROUP, "_allgather_base|all_gather_single")
 declare(BACKEND, _GROUP, "_reduce_scatter_base|reduce_scatter_single")
 declare(RARE_CALLS, _GROUP, "_start_coalescing _end_coalescing")
 declare(RARE_CALLS, "torch.distributed.Work", "_source_rank")
-register_hook = lookup("DDP's built-in hooks", "torch.distributed._register_comm_hook")
+declare(RARE_CALLS, "torch.distributed", "_register_builtin_comm_hook")
+register_hook = lookup(RARE_CALLS, "torch.distributed._register_comm_hook")
 NCCL, SUBGROUPS = "NCCL", "splitting a process group"
 for _feature in NCCL, SUBGROUPS:
     declare(_feature, "torch._C._distributed_c10d.Backend.Options", "_timeout")
@@ -390,8 +395,9 @@ def is_out_of_batches(ddp: Any) -> bool:
 # DataLoader. The iterator's attributes are read from its __dict__, which outlives it.
 NUM_YIELDED, SAMPLER_ITER = "_num_yielded", "_sampler_iter"
 NEXT_DATA, DATASET = "_next_data", "_dataset"
-_ITERATOR = "torch.utils.data.dataloader._BaseDataLoaderIter()"
+_ITERATOR = "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()"
 declare(LOADERS, _ITERATOR, "_num_yielded _sampler_iter _next_data _dataset")
+declare("explaining a lost worker", _ITERATOR, "_workers")
 
 
 @needs("noticing running workers", "torch.utils.data.DataLoader()", "_iterator", default=False)

@@ -21,7 +21,9 @@ def lacks(instance, protocol):
     """Return the members that are missing, or whose arguments have other names or another order."""
     wrong = []
     for base in protocol.__mro__:
-        wrong += [name for name in inspect.get_annotations(base) if not hasattr(instance, name)]
+        properties = [name for name, x in vars(base).items() if isinstance(x, property)]
+        names = *inspect.get_annotations(base), *properties
+        wrong += [x for x in names if not hasattr(instance, x)]
     for name, method in inspect.getmembers(protocol, inspect.isfunction):
         if not name.startswith("_"):
             wanted, found = arguments(method), getattr(instance, name, None)

@@ -22,7 +22,7 @@ from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.checkpoint.format.rawbytes import empty
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.storage.directory import LOG
-from mpitrain.utils.log import RESULT
+from mpitrain.utils.log import log_result
 
 FOLDER = "/communication/"
 
@@ -58,14 +58,13 @@ def restore(comm, reader, optimizer):
         optimizer.resume_plan(document.get("plan"))
     if not hasattr(optimizer, "load_communication_state"):
         if rows and comm.rank == 0:
-            LOG.warning("%s holds per-rank error-feedback state (%s), which this optimizer cannot "
-                        "load", reader.index.name, rows[0], extra=RESULT)
+            log_result(LOG, "%s holds per-rank error-feedback state (%s), which this optimizer "
+                       "cannot load", reader.index.name, rows[0])
         kept = _kept(reader, document) if comm.rank == 0 else ()
         if kept:
-            LOG.warning("%s holds compressor or synchronizer state (%s), which this optimizer "
-                        "cannot load: wrap it in DistributedOptimizer, with the compressor and "
-                        "synchronizer of the saved run", reader.index.name, ", ".join(kept),
-                        extra=RESULT)
+            log_result(LOG, "%s holds compressor or synchronizer state (%s), which this optimizer "
+                       "cannot load: wrap it in DistributedOptimizer, with the compressor and "
+                       "synchronizer of the saved run", reader.index.name, ", ".join(kept))
         return
     if rows and comm.rank == 0 and comm.size != saved:
         LOG.warning("the error-feedback residuals of %d ranks are spread evenly over %d", saved,

@@ -22,7 +22,7 @@ from mpitrain.checkpoint.format.rawbytes import bytes_of
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Disagreement, SaveFailed
 from mpitrain.utils.dtensors import shard_position
-from mpitrain.utils.log import RESULT
+from mpitrain.utils.log import log_result
 
 WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
 RUNS, RUN_LENGTH = 64, 16  # the sample of a tensor: evenly spaced runs of so many elements
@@ -81,10 +81,8 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
     groups = {key for own in sampled for key in own if first.setdefault(key, own[key]) != own[key]}
     shards = {group for group in groups if group[0] == REPLICAS}
     if shards and comm.rank == 0:  # not an error: a mixture is better than no checkpoint
-        LOG.warning(
-            "the replicas differ, so this checkpoint mixes their values; %s",
-            PASS_METHOD,
-            extra=RESULT,
+        log_result(
+            LOG, "the replicas differ, so this checkpoint mixes their values; %s", PASS_METHOD
         )
     if meshes := groups - shards - {"replicated", "buffers", *per_rank.STATISTICS}:
         raise Disagreement(

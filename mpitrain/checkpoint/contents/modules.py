@@ -26,7 +26,7 @@ from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch
 from mpitrain.utils import torch_compat
-from mpitrain.utils.log import RESULT
+from mpitrain.utils.log import log_result
 
 # The load logic of these accepts only the names and shapes that they save.
 STRICT = ("torch.nn.modules.", "torch.distributed.", "torch._dynamo.")
@@ -169,7 +169,8 @@ def verified(
     for name in changed if restorable else ():
         restore(names.clean(name), after[name].detach())
     if changed and warns:
-        LOG.warning(
+        log_result(
+            LOG,
             "load_state_dict or a hook of %s has dropped or changed the saved %r (entries in all: "
             "%d), %s. Convert pretrained weights elsewhere; for a migration, raise the module's "
             "_version",
@@ -177,7 +178,6 @@ def verified(
             changed[0],
             len(changed),
             "so the saved values were put back" if restorable else "and its result is kept",
-            extra=RESULT,
         )
 
 

@@ -14,7 +14,7 @@ from mpitrain.checkpoint.contents.optimizers import SavedOptimizers, whole_state
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils import torch_compat
-from mpitrain.utils.log import RESULT
+from mpitrain.utils.log import log_result
 from mpitrain.utils.optimizer_list import is_zero, members_of
 from mpitrain.utils.torch_compat import unwrapped_name as clean
 
@@ -116,9 +116,9 @@ def optimizer_state(optimizer, model):
     state = whole_state_dict(optimizer)
     names_by_group = group_names(optimizer, model)  # after the collective: one rank may raise
     if "mpitrain" in state and not hasattr(optimizer, "full_state_dict"):
-        LOG.warning("optimizer=%s wraps a DistributedOptimizer, whose compressor and synchronizer "
-                    "state is not saved: pass the DistributedOptimizer", type(optimizer).__name__,
-                    extra=RESULT)
+        log_result(LOG, "optimizer=%s wraps a DistributedOptimizer, whose compressor and "
+                   "synchronizer state is not saved: pass the DistributedOptimizer",
+                   type(optimizer).__name__)
     names, groups = {}, []
     for group, called in zip(state["param_groups"], names_by_group, strict=True):
         names.update(zip(group["params"], called, strict=True))

@@ -469,7 +469,7 @@ def _flows(func: Any, inputs: list[Any], result: Any) -> Iterator[tuple[Any, Any
 
     Results do not count as read, because a new tensor may reuse the address of a freed one.
     """
-    if func._schema.name.startswith(_LIST_OPS):
+    if func.name().startswith(_LIST_OPS):
         lists = [x for x in inputs if isinstance(x, (list, tuple)) and x]
         scalars = [x for x in inputs if isinstance(x, (int, float))]
         results = _tensors(result)

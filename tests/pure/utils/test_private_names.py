@@ -24,7 +24,12 @@ PACKAGE = Path(__file__).resolve().parents[3] / "mpitrain"
 # Read with a default that is right where they are missing, or keys that saved files hold.
 OPTIONAL = {"_backend", "_is_compiling_flag", "_backward_hooks", "_RecordFunction"}
 OPTIONAL |= {"_is_key_in_tls", "_remove_obj_from_tls", "_stash_obj_in_tls"}  # from torch 2.16 on
-OPTIONAL |= {"_extra_state", "_orig_mod", "_optimizer_", "_getframe"}
+OPTIONAL |= {"_extra_state", "_orig_mod", "_optimizer_", "_name_or_path", "_getframe"}
+# Python's own, our own, and keys of files, state dicts and operators that may be absent.
+NOT_OF_A_LIBRARY = """_DummyThread _Py_DumpTraceback _addressof _asdict _at_fork_reinit _config
+_current_frames _default_context _fields _forkserver _getframe _inheriting _is_owned
+_preload_modules _run_module_as_main _sizeof _value_ _MCA_ _final _per_second _FillValue _Unsigned
+_kind _meta _get_lr_called_within_step _is_initial _last_lr _step_count _to_copy"""
 
 
 def names_of(library):
@@ -50,6 +55,8 @@ def remove(patch, owner, name):
     found = pkgutil.resolve_name(owner.removesuffix("()"))
     holders = getattr(found, "__mro__", [found])
     if owner.endswith("()"):
+        for cls in (cls for cls in holders if name in vars(cls)):
+            patch.delattr(cls, name)
         for member in (getattr(x, "fget", x) for cls in holders for x in vars(cls).values()):
             if inspect.isfunction(member):
                 function = inspect.unwrap(member)
@@ -78,6 +85,7 @@ def test_each_missing_name_is_an_error_of_its_features_only(library, monkeypatch
             for name in names.split("|"):
                 remove(patch, owner, name)
             patch.setattr(private_names, "FEATURES", defaultdict(list))
+            patch.setattr(os, "register_at_fork", lambda **_: None)
             exec(code, {"__name__": module.__name__, "__package__": module.__package__})
             for feature in users:
                 with pytest.raises(NotInThisVersion, match=re.escape(f"{owner}.{names}")):
@@ -98,6 +106,14 @@ def test_a_missing_name_raises_on_use_or_has_its_fallback(monkeypatch, caplog):
             use()
     assert [optional(), optional()] == [7, 7]
     assert caplog.text.count("three needs torch._gone.name") == 1
+
+
+def test_a_method_that_the_program_has_wrapped_hides_no_name(monkeypatch):
+    monkeypatch.setattr(private_names, "FEATURES", {"one": [("torch.amp.GradScaler()", "_gone")]})
+    assert find_problem("one")
+    step = torch.amp.GradScaler.step
+    monkeypatch.setattr(torch.amp.GradScaler, "step", lambda *args: step(*args))
+    assert not find_problem("one")
 
 
 WITHOUT_ANY = """
@@ -190,6 +206,8 @@ def test_every_private_name_is_declared_and_used_in_its_librarys_module():
             "_new_process_group_helper",
         },
     }
+    foreign = {x for path in found.keys() - homes for x in found[path][0]} - declared - ours
+    assert {x for x in foreign if not x.startswith("_foreach_")} <= set(NOT_OF_A_LIBRARY.split())
     direct = re.compile(r"\btorch(\.\w+)*\._(?!foreach_|_)\w+[(.]")
     for path in set(found) - homes:
         assert not direct.search(re.sub(r'".*"|#.*', "", path.read_text())), path

@@ -1,5 +1,6 @@
 """Warnings have categories of our own, and the logger "mpitrain" carries the other messages."""
 
+import logging
 import re
 import subprocess
 import sys
@@ -7,7 +8,9 @@ import warnings
 from pathlib import Path
 
 import pytest
+import torch
 
+import mpitrain as mt
 from mpitrain import errors
 from mpitrain.runtime import mpi_lifecycle
 from mpitrain.utils import log
@@ -58,7 +61,7 @@ def test_one_filter_makes_only_doubtful_results_fatal(caplog):
         with pytest.raises(errors.ResultWarning, match="warned"):
             warn("warned", errors.ResultWarning)
         with pytest.raises(errors.ResultWarning, match="logged 1"):
-            LOG.warning("logged %d", 1, extra=log.RESULT)
+            log.log_result(logging.Logger("silent", logging.ERROR), "logged %d", 1)
     assert caplog.messages == ["slow too"]
 
 
@@ -66,7 +69,8 @@ def test_one_filter_makes_only_doubtful_results_fatal(caplog):
 def test_a_filter_for_all_warnings_leaves_the_log_as_it_was(action, caplog):
     with warnings.catch_warnings():
         warnings.simplefilter(action)
-        LOG.warning("logged", extra=log.RESULT)
+        warnings.simplefilter(action, (UserWarning, FutureWarning))
+        log.log_result(LOG, "logged")
     assert caplog.messages == ["logged"]
 
 
@@ -77,7 +81,19 @@ def test_one_filter_hides_all_but_errors(caplog, capsys):
         LOG.warning("logged")
         mpi_lifecycle.warn(0, "noted")
         LOG.error("lost")
-    assert (caught, caplog.messages, capsys.readouterr().err) == ([], ["lost"], "")
+        mpi_lifecycle.warn(0, "hangs", urgent=True)
+    assert (caught, caplog.messages) == ([], ["lost"])
+    assert re.findall("noted|hangs", capsys.readouterr().err) == ["hangs"]
+
+
+def test_a_fatal_warning_is_not_taken_for_a_failed_save(tmp_path):
+    model = torch.nn.Linear(1, 1)
+    with warnings.catch_warnings(), mt.Checkpoints(tmp_path, comm="self") as checkpoints:
+        checkpoints.save(1, model=model)
+        warnings.simplefilter("error", errors.ResultWarning)
+        with pytest.raises(errors.ResultWarning, match="empty state_dict"):
+            checkpoints.save(2, model=model, state={"metric": torch.nn.Identity()})
+        assert checkpoints.load(model=model) == 1
 
 
 PROGRAM = """
