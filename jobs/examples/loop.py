@@ -24,12 +24,10 @@ torch.manual_seed(0)  # all ranks, and every start, must generate the same data
 inputs = torch.randn(SAMPLES, 4)
 dataset = TensorDataset(inputs, inputs.tanh().sum(dim=1, keepdim=True))
 loss_of = torch.nn.functional.mse_loss
-optimizer: torch.optim.Optimizer
 
 comm = mt.init()
 model = Model().to(comm.device)  # this rank's GPU, or else the CPU
-optimizer = torch.optim.AdamW(model.parameters())
-optimizer = mt.DistributedOptimizer(optimizer, model)
+optimizer = mt.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model)
 sampler = mt.Sampler(len(dataset), batch_size=64 // comm.size)
 loader = DataLoader(dataset, batch_sampler=sampler)
 checkpoints = mt.Checkpoints("runs/mine")
