@@ -70,9 +70,10 @@ class Callback(TrainerCallback):
         for name in LOADER_METHODS:  # no event comes between an evaluation's loader and its workers
             setattr(trainer, name, partial(_protected_loader, getattr(trainer, name)))
         is_available(internals.RESUMING)  # say now, and not at the next start, that it is not
-        wrappers = dict.fromkeys(WEIGHT_METHODS, partial(_load_renamed, trainer))
-        wrappers = {} if trainer.is_fsdp_enabled else wrappers
-        for name, wrapper in {**wrappers, internals.LOAD_STATE: self._find_position}.items():
+        wrappers: dict[str, Any] = {internals.LOAD_STATE: self._find_position}
+        if not trainer.is_fsdp_enabled:
+            wrappers |= dict.fromkeys(WEIGHT_METHODS, partial(_load_renamed, trainer))
+        for name, wrapper in wrappers.items():
             if hasattr(trainer, name):
                 setattr(trainer, name, partial(wrapper, getattr(trainer, name)))
 
