@@ -161,7 +161,8 @@ def test_the_doctor_finds_a_missing_name_and_an_untested_version(tmp_path, monke
     (tmp_path / "sitecustomize.py").write_text(NEXT_TORCH)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     facts = libraries.gather()
-    assert ["_set_throw_on_mutable_data_ptr" in x for x in facts["missing"]] == [True]
+    (problem,) = facts["missing"]
+    assert re.match("a schedule that defers .* needs torch._C._set_throw_on_mutable", problem)
     assert facts["untested"][0] == f"torch {torch.__version__} is newer than the tested 2.7"
 
 
