@@ -1,13 +1,14 @@
 """Looks up the private names of other libraries, so that a missing one costs only its feature.
 
 Each library has one module that declares the names that a feature needs, beside the code that uses
-them. An owner is a dotted path. With "()" behind a class, the names are attributes of its objects.
-"a|b" stands for a name that differs between the supported versions.
+them. An owner is a path for `pkgutil.resolve_name`. With "()" behind a class, the names are
+attributes of its objects. "a|b" stands for a name that differs between the supported versions.
 """
 
 import functools
 import inspect
 import pkgutil
+import re
 import sys
 from collections import defaultdict
 from collections.abc import Callable
@@ -41,7 +42,7 @@ def find_problem(feature: str) -> str:
     missing = [".".join(pair) for pair in FEATURES[feature] if not _exists(*pair)]
     if not missing:
         return ""
-    library = missing[0].partition(".")[0]
+    library = re.split("[.:]", missing[0])[0]
     version = getattr(sys.modules.get(library), "__version__", "")
     return (
         f"{feature} needs {', '.join(missing)}, which {library} {version} lacks: install "

@@ -54,7 +54,7 @@ disable_torch_function = lookup(DEFERRED, "torch._C.DisableTorchFunctionSubclass
 disabled_torch_function = lookup(DEFERRED, "torch._C._disabled_torch_function_impl")
 wrapper_subclass = lookup(DEFERRED, "torch.Tensor._make_wrapper_subclass")
 forbid_data_ptr = lookup(DEFERRED, "torch._C._set_throw_on_mutable_data_ptr")
-unscale = lookup(DEFERRED, "torch.ops.aten._amp_foreach_non_finite_check_and_unscale_.default")
+unscale = lookup(DEFERRED, "torch:ops.aten._amp_foreach_non_finite_check_and_unscale_.default")
 TorchDispatchMode = lookup(DEFERRED, "torch.utils._python_dispatch.TorchDispatchMode")
 top_dispatch_mode = lookup(DEFERRED, "torch.utils._python_dispatch._get_current_dispatch_mode")
 top_function_mode = lookup(DEFERRED, "torch.overrides._get_current_function_mode")
@@ -270,7 +270,7 @@ def consolidated_shards(zero: Any) -> list[Any]:
     return [shard["state"] for shard in zero._all_state_dicts]
 
 
-declare("profiling the backend", "torch.ops.profiler", "_call_end_callbacks_on_jit_fut")
+declare("profiling the backend", "torch:ops.profiler", "_call_end_callbacks_on_jit_fut")
 
 
 @needs("profiling the backend", "torch.autograd", "_record_function_with_args_enter")

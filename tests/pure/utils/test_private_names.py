@@ -38,7 +38,7 @@ def names_of(library):
     needed = defaultdict(set)
     for feature, pairs in FEATURES.items():
         for pair in pairs:
-            if pair[0].partition(".")[0] == library:
+            if re.match(r"\w+", pair[0])[0] == library:
                 needed[pair].add(feature)
     return needed
 
@@ -61,7 +61,7 @@ def remove(patch, owner, name):
             if inspect.isfunction(member):
                 function = inspect.unwrap(member)
                 patch.setattr(function, "__code__", renamed(function.__code__, name))
-    elif inspect.ismodule(found) and not owner.startswith("torch.ops"):
+    elif inspect.ismodule(found) and not owner.startswith("torch:ops"):
         patch.delattr(found, name, raising=False)
     elif isinstance(inspect.getattr_static(found, name, None), FunctionType | classmethod):
         patch.delattr(next(cls for cls in holders if name in vars(cls)), name)
