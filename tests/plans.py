@@ -109,7 +109,7 @@ CI = [  # after `make check` and TEST
         Suite("recipes"),
         Suite("gpu-packages"),
         Suite("slurm", "(old_slurm or only_old_slurm) and not rare", "openmpi", OLD_SLURM),
-        seconds=1290,
+        seconds=1650,
     ),
     Stage(  # one at a time: a rank polls while its peer waits for a core
         Suite("2", f"{LONG} and not (fsdp or many_ranks)"),
@@ -137,7 +137,7 @@ CI = [  # after `make check` and TEST
         Suite("gpu-programs"),
         Suite("system", f"{LONG} and frameworks"),
         Suite("system", "each_mpi and not rare", "openmpi"),
-        seconds=1350,
+        seconds=990,  # and what the others have left
     ),
 ]
 
