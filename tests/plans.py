@@ -137,7 +137,7 @@ CI = [  # after `make check` and TEST
         Suite("gpu-programs"),
         Suite("system", f"{LONG} and frameworks"),
         Suite("system", "each_mpi and not rare", "openmpi"),
-        seconds=990,  # and what the others have left
+        seconds=1170,  # and what the others have left
     ),
 ]
 

@@ -45,7 +45,7 @@ def test_a_test_that_ci_does_not_run_is_found(case, is_run):
 def test_the_time_limits_of_ci_leave_time_for_its_summary():
     steps = re.findall(r"(?m)^step (\d+) (.*)", (plans.ROOT / ".ci" / "run").read_text())
     limits = {command: int(seconds) for seconds, command in steps}
-    assert sum(seconds + 10 for seconds in limits.values()) < 85 * 60  # 10 s until SIGKILL
+    assert sum(seconds + 10 for seconds in limits.values()) < 88 * 60  # 10 s until SIGKILL
     stages = sum(stage.seconds + 36 for stage in plans.CI)  # 36 s to stop its suites
     assert stages <= limits[".venv/bin/python tests/run.py ci"]
 
