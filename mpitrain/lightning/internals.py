@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from mpitrain.utils.private_names import declare, getter, needs
+from mpitrain.utils.private_names import declare, getter, lookup, needs
 
 from .framework import Trainer
 
@@ -14,6 +14,8 @@ RESUMING, CHOOSING = f"resuming with {_ROOT}", f"choosing a checkpoint of {_ROOT
 
 declare(CHOOSING, f"{_ROOT}.Trainer()", "_checkpoint_connector")
 exits_early = getter(f"the Tuner of {_ROOT}", f"{_ROOT}.callbacks.LearningRateFinder()._early_exit")
+_LAUNCHER = f"{_ROOT}.strategies.launchers._SubprocessScriptLauncher"
+Launcher = lookup(f"unpickling a strategy of 0.3.0 for {_ROOT}", _LAUNCHER)
 
 
 @needs(CHOOSING, _CONNECTOR, "_user_managed")

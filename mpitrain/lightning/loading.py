@@ -19,6 +19,7 @@ from .history import find_newest, is_truncated, read_history
 from .restart import savers
 
 PATH_TYPES = (PosixPath, PurePosixPath)  # harmless to unpickle, but not on torch's list
+Launcher = internals.Launcher  # pickled strategies of 0.3.0 name it
 
 
 def launch(

@@ -233,6 +233,12 @@ def test_every_private_hook_that_we_override_is_declared():
     assert overridden and overridden - declared <= {"_abc_impl"}
 
 
+@pytest.mark.long
+def test_the_paths_of_release_ee8f207_remain():
+    for path in "lightning.loading.Launcher", "optim.hooks.fsdp_internals.count_hooks":
+        assert callable(pkgutil.resolve_name(f"mpitrain.{path}"))
+
+
 def test_an_iterator_of_a_loader_is_known_by_the_name_of_its_class():
     kinds = [
         kind
