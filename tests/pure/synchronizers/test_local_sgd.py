@@ -485,7 +485,9 @@ def test_frozen_parameters_do_not_travel_until_they_are_trained(synchronizer):
 
 @pytest.mark.few(5)
 @pytest.mark.parametrize(
-    "synchronizer", [*SYNCHRONIZERS, mt.Gossip([(0, 1), (1, 2), (2, 0), (0, 2)])], ids=repr
+    "synchronizer",
+    [*SYNCHRONIZERS, mt.Gossip([(0, 1), (1, 2), (2, 0), (0, 2)]), mt.OneBitDiLoCo()],
+    ids=repr,
 )
 def test_models_of_16_bits_end_equal(synchronizer):
     def program(comm):
@@ -493,19 +495,18 @@ def test_models_of_16_bits_end_equal(synchronizer):
         opt = mt.DistributedOptimizer(
             torch.optim.SGD(net.parameters(), lr=0.05), net, comm, synchronizer=synchronizer
         )
-        losses = []
+        held_out = batch(comm.rank, 30).to(torch.bfloat16)
+        before = loss_of(net, held_out).item()
         for step in range(30):
             opt.zero_grad()
-            loss = loss_of(net, batch(comm.rank, step).to(torch.bfloat16))
-            loss.backward()
+            loss_of(net, batch(comm.rank, step).to(torch.bfloat16)).backward()
             opt.step()
-            losses.append(loss.item())
         opt.synchronize()
-        return values(net), losses
+        return values(net), before - loss_of(net, held_out).item()
 
     found = run(3, program)
     assert all(torch.equal(mine, found[0][0]) for mine, _ in found)
-    assert all(sum(losses[-5:]) < sum(losses[:5]) for _, losses in found)
+    assert all(gain > 0 for _, gain in found)
 
 
 def test_who_waits_for_a_long_round_excuses_the_others():
