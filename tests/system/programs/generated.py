@@ -6,7 +6,7 @@ A framework is loop, ddp, trainer or lightning. Its module builds the program fr
 `start(draw, directory, stop_at=None, save_at=())`, resumes from `directory`, and returns a Result.
 It requests a stop after step `stop_at`. After the steps in `save_at` it saves and continues.
 A further start with a changed setting must be refused or warn. In CI,
-lightning_cases.py and trainer_cases.py run three draws of each.
+lightning_cases.py and trainer_cases.py run a few draws of each.
 """
 
 import gc
@@ -100,6 +100,7 @@ class Result(NamedTuple):
     weights: torch.Tensor | None = None  # final and flat
     best: torch.Tensor | None = None  # the flat weights of the best model, as saved
     evaluated: tuple = ()  # the flat weights that each evaluation of this start saw
+    saved_for_stop: bool = False  # training has ended in the step at which a stop saved
 
 
 def draw_program(framework, seed):
@@ -224,6 +225,8 @@ def check_resume(start, draw, folder):
         result = start(draw, folder / "stopped", stop_at=stop)
         if not result.stopped:
             break
+        saved.append(result.step)
+    if result.saved_for_stop:  # that save ended the round before early stopping judged the model
         saved.append(result.step)
     whole = start(draw, folder / "whole", save_at=saved)
     check_same(f"a run stopped at {saved} equals one that saved there", result, whole)

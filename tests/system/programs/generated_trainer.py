@@ -44,6 +44,7 @@ class Script(TrainerCallback):
     def __init__(self, stop_at, save_at, save_strategy):
         self.stop_at, self.save_at, self.save_strategy = stop_at, save_at, save_strategy
         self.trained, self.evaluated = 0, []
+        self.last_save = 0
 
     def on_step_end(self, args, state, control, model, **kwargs):
         self.trained += 1
@@ -61,6 +62,7 @@ class Script(TrainerCallback):
 
     def on_save(self, args, state, control, **kwargs):
         args.save_strategy = self.save_strategy
+        self.last_save = state.global_step
 
     def on_evaluate(self, args, state, control, model, **kwargs):
         self.evaluated.append(flat(model))
@@ -123,4 +125,11 @@ def start(draw, directory, stop_at=None, save_at=()):
         best = flat(saved)
         assert not args.load_best_model_at_end or torch.equal(best, flat(model)), "best not loaded"
     dist.barrier()
-    return Result(state.global_step, script.trained, False, flat(model), best, (*script.evaluated,))
+    return Result(
+        state.global_step,
+        script.trained,
+        weights=flat(model),
+        best=best,
+        evaluated=tuple(script.evaluated),
+        saved_for_stop=stop_at is not None and stop_at < script.last_save == state.global_step,
+    )

@@ -793,7 +793,8 @@ def weights_that_an_evaluation_merges_are_restored():
 
 @case
 def generated_programs_are_not_changed_by_evaluations_and_stops():
-    assert not generated.run(FOLDER / "generated", ["trainer"], range(3))
+    seeds = [0, 1, 2, 104]  # in the last, early stopping and a stop fall on one step
+    assert not generated.run(FOLDER / "generated", ["trainer"], seeds)
 
 
 def save_for_other_ranks():
