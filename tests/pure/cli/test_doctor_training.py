@@ -12,6 +12,7 @@ import torch
 from mpitrain.cli.bench import step
 from mpitrain.cli.doctor import main, training, training_loops, training_trial
 from mpitrain.cli.doctor.facts import Facts
+from mpitrain.comm import threaded
 from mpitrain.errors import Error, UsageError
 
 
@@ -99,6 +100,22 @@ def test_the_dense_reference_is_one_process_with_all_batches(size, shards):
         training_loops.train_step(model, optimizer, batch)
     expected = list(model.parameters())
     torch.testing.assert_close(training_loops.reference(size, shards, 1, 6), expected)
+
+
+@pytest.mark.parametrize("name", ["first.weight", "second.bias"])
+def test_a_nan_among_correct_weights_fails_and_is_named(monkeypatch, tmp_path, name):
+    def loop(stage, model):
+        correct = training_loops.reference(1, 1, 1, stage.steps)
+        model.load_state_dict(dict(zip(model.state_dict(), correct, strict=True)))
+        model.get_parameter(name).data[0] = torch.nan
+
+    def check(comm):
+        comm.device = torch.device("cpu")
+        return training_loops.check(comm, "own loop", "dense", tmp_path)
+
+    monkeypatch.setitem(training_loops.LOOPS, "own loop", loop)
+    [(verdict, reason)] = threaded.run(1, check)
+    assert verdict == "FAIL" and f"{name} is nan from plain torch" in reason
 
 
 def test_bad_options_are_refused():
