@@ -23,8 +23,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
           cache: pip
@@ -41,7 +41,7 @@ jobs:
         mpi: [mpich, openmpi]
         python: ["3.10", "3.13"]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: ./.github/actions/prepare
         with:
           python: ${{ matrix.python }}
@@ -56,7 +56,7 @@ jobs:
       matrix:
         plan: [hosted-commands, hosted-gpus, hosted-library]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: ./.github/actions/prepare
         with:
           python: "3.11"
@@ -65,7 +65,7 @@ jobs:
       - run: make install MPI=openmpi
         if: matrix.plan != 'hosted-gpus'
       - run: make test SUITES=${{ matrix.plan }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: failure()
         with:
           name: ${{ matrix.plan }}
@@ -78,7 +78,7 @@ jobs:
     env:
       PIP_NO_CACHE_DIR: "1"  # next week's versions differ
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: ./.github/actions/prepare
         with:
           python: "3.13"
