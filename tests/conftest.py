@@ -8,6 +8,7 @@ named.
 import contextlib
 import gc
 import os
+import re
 import secrets
 import shutil
 import sys
@@ -24,6 +25,8 @@ STARTUP = Path(listing.__file__).with_name("startup")  # for this process and it
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getenv("PYTHONPATH"), str(STARTUP)]))
 exec((STARTUP / "sitecustomize.py").read_text(), {})
 RARE_FOLDERS = [TESTS / "torch", TESTS / "torture"]
+# The settings of "Go faster" in docs/guide.md, by name or class. test_plans.py compares the two.
+RECOMMENDED = re.compile(r"(?<!torch\.)\b(int8|Int8|one_bit_diloco|OneBitDiLoCo)\b")
 # Each process has its own. By default all ranks and suites would clean up one shared directory,
 # and pytest fails if two of them remove its link `pytest-current` at once.
 BASETEMP = Path(tempfile.gettempdir(), f"pytest-{secrets.token_hex(6)}")
@@ -68,11 +71,16 @@ def pytest_collection():
         gc.enable()
 
 
+def has_recommended_setting(item):
+    return bool(RECOMMENDED.search(f"{item.callspec.id} {item.callspec.params}"))
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     """Turn `few(n)` into `long` and `rare`, before -m selects.
 
     If n has no factor in common with the number of values of a parameter, each value keeps a case.
+    A case with a setting that the guide recommends runs in CI, whatever its position.
     """
     seen = Counter()
     for item in items:
@@ -81,7 +89,8 @@ def pytest_collection_modifyitems(items):
             case = item.nodeid.partition("[")[0]
             place = seen[case] % mark.args[0]
             if place:
-                item.add_marker("long" if place == 1 else "rare")
+                is_in_ci = place == 1 or has_recommended_setting(item)
+                item.add_marker("long" if is_in_ci else "rare")
             seen[case] += 1
         if item.path.parent in RARE_FOLDERS:
             item.add_marker("rare")

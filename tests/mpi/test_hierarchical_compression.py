@@ -52,7 +52,7 @@ def test_buckets_of_flat_and_hierarchical_compressors_share_a_pipeline(comm):
     "options",
     [
         pytest.param({"compressor": "top_k"}, marks=pytest.mark.long),
-        pytest.param({"compressor": "int8"}, marks=pytest.mark.rare),
+        pytest.param({"compressor": "int8"}, marks=pytest.mark.long),
         pytest.param(
             {"compressor": "int8", "synchronizer": mt.DiLoCo(every=3, delay=2)},
             marks=pytest.mark.rare,

@@ -15,6 +15,7 @@ from device_methods import (  # noqa: E402
 )
 
 pytestmark = pytest.mark.mpi(min_size=2)
+RECOMMENDED = ["int8", "one_bit_diloco", "one_bit_diloco, overlap"]
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ def device(monkeypatch, comm):
 
 def cases(names, long):
     """A case takes a second, so most are rare. tests/pure has every compressor on the fake."""
-    marks = dict.fromkeys(long, pytest.mark.long)
+    marks = dict.fromkeys([*long, *RECOMMENDED], pytest.mark.long)
     return [pytest.param(name, marks=marks.get(name, pytest.mark.rare)) for name in names]
 
 
@@ -40,6 +41,6 @@ def test_a_method_trains_as_on_the_cpu(comm, device, name):
     assert_trains_as_on_the_cpu(comm, device, with_optimizer, name)
 
 
-@pytest.mark.parametrize("name", cases(DDP_METHODS, long=["int8", "diloco+top_k"]))
+@pytest.mark.parametrize("name", cases(DDP_METHODS, long=["diloco+top_k"]))
 def test_the_ddp_hook_trains_as_on_the_cpu(comm, device, group, name):
     assert_trains_as_on_the_cpu(comm, device, with_ddp, name)

@@ -42,6 +42,27 @@ def test_a_test_that_ci_does_not_run_is_found(case, is_run):
     assert (not find_unselected([case])) == is_run
 
 
+@pytest.mark.long
+def test_few_keeps_each_setting_that_the_guide_recommends_in_ci(tmp_path, monkeypatch):
+    guide = (plans.ROOT / "docs" / "guide.md").read_text()
+    settings = re.findall(r"(?m)^\| \[?`(\w+=.+?)`", guide.partition("## Go faster")[2])
+    cases = ["", "", "compressor='top_k'", *settings]
+    (tmp_path / "test_it.py").write_text(
+        "import mpitrain as mt, pytest\n"
+        "@pytest.mark.few(100)\n"
+        f"@pytest.mark.parametrize('options', [{', '.join(f'dict({x})' for x in cases)}])\n"
+        "def test(options): pass"
+    )
+    shutil.copy(Path(plans.__file__).with_name("conftest.py"), tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(Path(plans.__file__).with_name("support")))
+
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "rare", "test_it.py"]
+    rare = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=100)
+
+    assert len(settings) >= 3
+    assert re.findall(r"::test\[(.*)\]", rare) == ["options2"]
+
+
 def test_the_time_limits_of_ci_leave_time_for_its_summary():
     steps = re.findall(r"(?m)^step (\d+) (.*)", (plans.ROOT / ".ci" / "run").read_text())
     limits = {command: int(seconds) for seconds, command in steps}
