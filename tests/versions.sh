@@ -29,7 +29,8 @@ on_ranks() {
 }
 on_ranks 2 tests/mpi/test_{verbs,optimizer,checkpoint,backend}.py -m "not long"
 on_ranks 8 tests/mpi/test_fsdp_meshes.py
-"$python" -m pytest -q -m "not rare" tests/pure/utils/test_private_names.py
+"$python" -m pytest -q -m "not rare" tests/pure/utils/test_private_names.py \
+    tests/pure/optim/test_users_models.py tests/pure/gradients/test_left_behind.py
 if [ "$1" = lowest ]; then
     on_ranks 4 tests/mpi/test_{fsdp,ddp_nodes,dcp,several_optimizers}.py -m "not gloo_mesh"
 else

@@ -4,7 +4,11 @@ import copy
 import io
 import zipfile
 
+import pytest
 import torch
+
+HAS_TORCHSCRIPT = hasattr(torch.jit, "script")  # torch 2.16 has none
+needs_torchscript = pytest.mark.skipif(not HAS_TORCHSCRIPT, reason="torch has no TorchScript")
 
 
 def through_file(model, save, load):

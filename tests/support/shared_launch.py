@@ -26,8 +26,13 @@ class SharedLaunch:
         return ended
 
 
+def is_skipped(item):
+    return any(mark.args[0] for mark in item.iter_markers("skipif"))
+
+
 def selected(request, cases):
-    """Return those of `cases` that pytest has selected, as a test's parameter `case`."""
+    """Return those of `cases` that pytest will run, as a test's parameter `case`."""
     items = [item for item in request.session.items if item.path == request.path]
+    items = [item for item in items if not is_skipped(item)]
     names = {item.callspec.params.get("case") for item in items if hasattr(item, "callspec")}
     return [case for case in cases if case in names]

@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from exports import needs_torchscript
 from launched import PROGRAMS, mpitrain
 from plans import ROOT
 from shared_launch import SharedLaunch, selected
@@ -10,6 +11,7 @@ from shared_launch import SharedLaunch, selected
 pytestmark = [pytest.mark.frameworks, pytest.mark.long]
 PROGRAM = PROGRAMS / "library_models.py"
 NAMES = re.findall(r"@model\ndef (\w+)", PROGRAM.read_text())
+CASES = [pytest.param(x, marks=needs_torchscript if "scripted" in x else ()) for x in NAMES]
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +26,7 @@ def launch(request, shell, libraries, tmp_path_factory):
     return SharedLaunch(2, selected(request, NAMES), start)
 
 
-@pytest.mark.parametrize("case", NAMES)
+@pytest.mark.parametrize("case", CASES)
 def test_it_trains_resumes_and_exports(launch, case):
     errors = launch.check(case).stderr
     assert "save() will refuse" not in errors

@@ -7,6 +7,7 @@ import pickle
 import pytest
 import torch
 from deferred import MODES, usual
+from exports import HAS_TORCHSCRIPT, needs_torchscript
 
 from mpitrain.comm.threaded import run
 from mpitrain.gradients import left_behind
@@ -51,12 +52,10 @@ def test_a_saved_model_knows_nothing_of_mpitrain_and_is_scripted(mode):
     torch.save(models[0], saved)
     assert b"mpitrain" not in saved.getvalue()
     saved.seek(0)
-    for found in (
-        torch.load(saved, weights_only=False),
-        copy.deepcopy(models[0]),
-        torch.jit.script(models[0]),
-        torch.jit.script(copy.deepcopy(models[0])),
-    ):
+    copies = [torch.load(saved, weights_only=False), copy.deepcopy(models[0])]
+    if HAS_TORCHSCRIPT:
+        copies += [torch.jit.script(models[0]), torch.jit.script(copy.deepcopy(models[0]))]
+    for found in copies:
         torch.testing.assert_close(found(x), expected, rtol=0, atol=0)
 
 
@@ -78,6 +77,7 @@ def test_hooks_of_the_program_are_copied_and_ours_go_when_they_are_removed():
     assert vars(module).keys() == vars(torch.nn.Linear(2, 2)).keys()
 
 
+@needs_torchscript
 def test_a_script_waits_for_what_is_under_way():
     module, waited = torch.nn.Linear(2, 2), []
     left_behind.before(module, lambda module, args: None, lambda module, args: waited.append(1))

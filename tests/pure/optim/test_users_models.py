@@ -25,6 +25,10 @@ MODELS = {
     "graph": lambda: torch.fx.symbolic_trace(block()),
     "parametrized": lambda: nn.utils.parametrizations.weight_norm(nn.Linear(6, 6)),
 }
+KINDS = [
+    pytest.param(kind, marks=exports.needs_torchscript if "scripted" in kind else ())
+    for kind in MODELS
+]
 
 
 def seeded(make):
@@ -51,7 +55,7 @@ def train(make, options, finish=lambda model, optimizer: optimizer.synchronize()
 
 
 @pytest.mark.parametrize("options", [{"schedule": "dear"}, LOCAL], ids=["dear", "local"])
-@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_model_trains_and_exports_as_in_plain_torch(kind, options):
     plain = seeded(MODELS[kind])
     sgd = torch.optim.SGD(plain.parameters(), 0.1)
@@ -73,7 +77,9 @@ def test_a_model_trains_and_exports_as_in_plain_torch(kind, options):
 @pytest.mark.parametrize("export", [exports.strict_export, exports.export])
 def test_torch_export_works_within_a_round(export):
     (model, _alive), *_ = train(block, {"synchronizer": "local_sgd"}, lambda *_: None)
-    exports.check(model.eval(), (DATA[0, 0],), [export, exports.script])
+    exports.check(model.eval(), (DATA[0, 0],), [export])
+    if exports.HAS_TORCHSCRIPT:
+        exports.check(model, (DATA[0, 0],), [exports.script])
 
 
 @pytest.mark.long
