@@ -37,6 +37,13 @@ def are_close(first: torch.Tensor, second: torch.Tensor, tolerance: float) -> bo
 
 def has_mean(tensor: torch.Tensor) -> bool:
     """Return whether `tensor` is an ordinary floating-point tensor, which ranks can average."""
-    plain = type(tensor.data) is torch.Tensor and not torch.nn.parameter.is_lazy(tensor)
-    dense = plain and tensor.layout is torch.strided and not tensor.is_meta
+    return type(tensor.data) is torch.Tensor and holds_floats(tensor)
+
+
+def holds_floats(tensor: torch.Tensor) -> bool:
+    """Return whether `tensor`, of any subclass, has floating-point values in its own memory."""
+    is_wrapper = type(tensor.data).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+    if is_wrapper or torch.nn.parameter.is_lazy(tensor):
+        return False
+    dense = tensor.layout is torch.strided and not tensor.is_meta
     return dense and (tensor.is_floating_point() or tensor.is_complex())

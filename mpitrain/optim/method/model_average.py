@@ -23,7 +23,7 @@ from mpitrain.comm.replicas import average_tensors, differing
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.synchronizers.rounds import JobRounds, Rounds
-from mpitrain.utils.digests import are_close, digest, has_mean, sketch
+from mpitrain.utils.digests import are_close, digest, holds_floats, sketch
 from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.gpu_threads import gpu_type
@@ -50,7 +50,7 @@ class ModelAverage:
     ) -> None:
         self._comm, self._rounds, self._buffers = comm, rounds, buffers
         self._model, self._trained, self._shardings = model, trained, shardings
-        self._params = {name: p for name, p in {**others, **trained}.items() if has_mean(p)}
+        self._params = {name: p for name, p in {**others, **trained}.items() if holds_floats(p)}
         self._initial: dict[str, int] | None = None  # digests of `others` at the first local step
         self._warned = False
         self._restore_generators: Callable[[], None] | None = None  # set within `temporarily`

@@ -272,3 +272,30 @@ def test_it_learns_more_than_local_sgd_with_as_many_bytes():
     theirs, their_bytes = worth.train("Images", 4, worth.LOCAL, 0.1, 0.9, 1, steps=280)
     assert our_bytes < 1.1 * their_bytes
     assert ours < theirs - 0.2  # it leads by 0.38, and without its outer momentum by under 0.1
+
+
+class Tagged(torch.Tensor):
+    """A subclass that holds its values in its own memory."""
+
+
+@each_overlap
+def test_parameters_of_a_subclass_are_averaged_within_a_round(overlap):
+    def program(comm):
+        net = network()
+        net[0].weight = torch.nn.Parameter(net[0].weight.detach().as_subclass(Tagged))
+        synchronizer = mt.OneBitDiLoCo(overlap=overlap)
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer=synchronizer)
+        for step in range(6):
+            opt.zero_grad()
+            loss_of(net, batch(comm.rank, step)).backward()
+            opt.step()
+        replica = values(net)
+        with opt.averaged_model():
+            evaluated = values(net)
+        assert torch.equal(values(net), replica)
+        opt.synchronize()
+        return replica, evaluated, values(net)
+
+    replicas, evaluated, synchronized = zip(*run(3, program), strict=True)
+    for weights in *evaluated, *synchronized:
+        torch.testing.assert_close(weights, sum(replicas) / 3)
