@@ -68,7 +68,8 @@ def test_a_model_trains_and_exports_as_in_plain_torch(kind, options):
     assert_close([*model.buffers()], [*last.buffers()], rtol=0, atol=0)
     inputs, ways = (DATA[0, 0],), (exports.deepcopy, exports.pickle, exports.script, exports.trace)
     ways = exports.working(plain.eval(), inputs, ways)
-    assert len(ways) > 1
+    only_deepcopy = kind == "parametrized" and not exports.HAS_TORCHSCRIPT  # it cannot be pickled
+    assert len(ways) >= (1 if only_deepcopy else 2)
     exports.check(model.eval(), inputs, ways)
 
 
