@@ -34,7 +34,7 @@ endif
 
 .DEFAULT_GOAL = install
 .DELETE_ON_ERROR:
-.PHONY: install run test test-all test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest torture \
+.PHONY: install run test test-rare test-all test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest torture \
 	bench format check docs native help clean test-stand-in cluster-up cluster-test cluster-down slurm-test site-test soak rdma-test \
 	recipes figures coverage test-beds test-tools test-newest test-torchtitan \
 	check-style check-types check-tests
@@ -46,6 +46,9 @@ run: $(INSTALLED)  ## train a small GPT on real text on 2 ranks; ARGS="..." for 
 
 test: $(INSTALLED)  ## the quick tests, on 1 to 3 ranks; needs no root
 	@$(BIN)/python tests/run.py $(SUITES)
+
+test-rare: $(INSTALLED) recipes  ## before a release: the rare tests that need no cluster; 6 GB
+	@$(BIN)/python tests/run.py rare
 
 test-all: $(INSTALLED) recipes test-beds  ## every suite, with both MPIs: hours; root, Debian; PARTS=all-ranks
 	@$(MAKE) install MPI=openmpi

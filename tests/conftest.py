@@ -80,7 +80,7 @@ def pytest_collection_modifyitems(items):
     """Turn `few(n)` into `long` and `rare`, before -m selects.
 
     If n has no factor in common with the number of values of a parameter, each value keeps a case.
-    A case with a setting that the guide recommends runs in CI, whatever its position.
+    A case whose id or parameters name a setting that the guide recommends always runs in CI.
     """
     seen = Counter()
     for item in items:

@@ -1,4 +1,4 @@
-"""Which tests run in `make test`, in CI and in `make test-all`. `run.py` executes these plans.
+"""Which tests run in `make test`, CI, `make test-rare` and `make test-all`. See `run.py`.
 
 A plan is a list of stages, which run one after the other. A stage starts its suites in order, as
 many at a time as its number of ranks allows. It may also use the time that the stages before it
@@ -18,6 +18,10 @@ MAX_RANKS = 6  # at once on two cores; with more, sound ranks miss the deadlines
 
 TRAINING = ["checkpoint", "collectives", "comm", "compressors", "data", "gradients", "optim"]
 TRAINING = [f"tests/pure/{name}" for name in (*TRAINING, "synchronizers")]
+TORTURE = {  # each file is a suite too, so that they can run side by side
+    path.stem.replace("test_", "torture-"): path.relative_to(ROOT)
+    for path in ROOT.glob("tests/torture/test_*.py")
+}
 
 
 class Command(NamedTuple):
@@ -51,6 +55,10 @@ COMMANDS = {
     "slurm": Command(3000, MAX_RANKS - 1, f"python {PYTEST} tests/slurm"),
     "rdma": Command(5400, 2, "python -m pytest tests/rdma -o faulthandler_timeout=0"),
     "torture": Command(7200, 4, "python -m pytest tests/torture -o faulthandler_timeout=0"),
+    **{
+        name: Command(3600, 2, f"python -m pytest {path} -o faulthandler_timeout=0")
+        for name, path in TORTURE.items()
+    },
     "cuda": on_ranks(2, "tests/gpu/cuda"),
     **{f"gpu-{n}": on_ranks(n, "tests/gpu/cuda", SIMULATED) for n in (2, 3)},
     "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/gpu/simulated"),
@@ -83,10 +91,16 @@ class Suite(NamedTuple):
 
 
 class Stage:
-    """Suites with a common time limit. A suite with more than `ranks` runs alone."""
+    """Suites with a common time limit. A suite with more than `ranks` runs alone.
 
-    def __init__(self, *suites, seconds=math.inf, ranks=MAX_RANKS):
-        self.suites, self.seconds, self.ranks = suites, seconds, ranks
+    The suites `beside` start at once, and their ranks do not count: they mostly wait for timeouts.
+    """
+
+    def __init__(self, *suites, beside=(), seconds=math.inf, ranks=MAX_RANKS):
+        self.suites = (*beside, *suites)
+        self.beside = beside
+        self.seconds = seconds
+        self.ranks = ranks
 
 
 LONG = "long and not rare"
@@ -103,13 +117,17 @@ TEST = [
 ]
 CI = [  # after `make check` and TEST
     Stage(
-        Suite("slurm", "not (rare or only_old_slurm)"),
-        Suite("pure", LONG),
+        Suite("slurm", "not (rare or only_old_slurm or waits)"),
+        Suite("pure", f"{LONG} and not waits"),
         Suite("docs"),
         Suite("recipes"),
         Suite("gpu-packages"),
         Suite("slurm", "(old_slurm or only_old_slurm) and not rare", "openmpi", OLD_SLURM),
-        seconds=1650,
+        beside=[
+            Suite("slurm", "waits and not (rare or only_old_slurm)"),  # on a cluster of its own
+            Suite("pure", f"{LONG} and waits"),
+        ],
+        seconds=1400,
     ),
     Stage(  # one at a time: a rank polls while its peer waits for a core
         Suite("2", f"{LONG} and not (fsdp or many_ranks)"),
@@ -119,25 +137,24 @@ CI = [  # after `make check` and TEST
         Suite("meshes"),
         Suite("cluster", "not rare"),
         Suite("rdma", "not rare"),
-        seconds=1050,
+        beside=[
+            Suite("system", f"{LONG} and (exits or faults)"),
+            Suite("system", "each_mpi and not rare", "openmpi"),
+        ],
+        seconds=1450,
         ranks=1,
     ),
-    Stage(  # two at a time: the ranks sleep while a simulated GPU is busy
-        Suite("gpu-2", OVER_MPI),
+    Stage(  # the longest first, so that all end together
+        Suite("system", f"{LONG} and {OTHER_COMMANDS}"),
+        Suite("system", f"{LONG} and frameworks"),
+        Suite("gpu-programs"),
+        Suite("system", f"{LONG} and restarts"),
         Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
+        Suite("gpu-2", OVER_MPI),
+        Suite("triton"),
         Suite("gpu-2", OVER_MPI, variable=AWARE_MPI),
         Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
-        Suite("triton"),
-        seconds=250,
-        ranks=5,
-    ),
-    Stage(
-        Suite("system", f"{LONG} and not (exits or faults or frameworks)"),
-        Suite("system", f"{LONG} and (exits or faults)"),
-        Suite("gpu-programs"),
-        Suite("system", f"{LONG} and frameworks"),
-        Suite("system", "each_mpi and not rare", "openmpi"),
-        seconds=1170,  # and what the others have left
+        seconds=1300,  # and what the others have left
     ),
 ]
 
@@ -174,6 +191,27 @@ COVERAGE = [  # the quick and long tests that need no root, with this environmen
         Suite("3", "many_ranks and not rare"),
         Suite("4", "four_ranks and not rare"),
         Suite("meshes"),
+        ranks=1,
+    ),
+]
+
+RARE = [  # before a release: the rare tests that need no cluster, with this environment's MPI
+    Stage(
+        Suite("torture-checkpoint_crashes"),
+        Suite("system", "rare and (frameworks or restarts or exits or faults)"),
+        Suite("pure", "rare"),
+        Suite("torture-checkpoint_flips"),
+        Suite("gpu-2", "rare"),
+        Suite("gpu-2", "rare", variable=NCCL),
+        Suite("gpu-2", "rare", variable=AWARE_MPI),
+        beside=[Suite("torture-kills")],
+    ),
+    Stage(
+        Suite("3", "rare and not four_ranks"),
+        Suite("4", "rare and four_ranks"),
+        Suite("torch-3"),
+        Suite("system", f"rare and {OTHER_COMMANDS}"),
+        Suite("torture-late"),
         ranks=1,
     ),
 ]
@@ -230,5 +268,6 @@ PARTS = {  # of `make test-all`
     ],
     "all-faults": [Stage(Suite("torture"))],
 }
-PLANS = {"test": TEST, "ci": CI, "coverage": COVERAGE, "all": sum(PARTS.values(), [])}
+ALL = sum(PARTS.values(), [])
+PLANS = {"test": TEST, "ci": CI, "rare": RARE, "coverage": COVERAGE, "all": ALL}
 PLANS |= PARTS | HOSTED

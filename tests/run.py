@@ -61,8 +61,9 @@ def run_stage(stage, deadline, options, quiet):
     try:
         while (waiting or running) and time.monotonic() < deadline:
             for run in list(waiting):
-                ranks = sum(each.suite.command.ranks for each in [*running, run])
-                if ranks <= stage.ranks or not running:
+                counted = [each for each in running if each.suite not in stage.beside]
+                ranks = sum(each.suite.command.ranks for each in [*counted, run])
+                if ranks <= stage.ranks or not counted:
                     waiting.remove(run)
                     running.append(run)
                     run.start()

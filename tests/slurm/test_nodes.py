@@ -124,6 +124,7 @@ def run(request, tmp_path):
 
 
 @pytest.mark.old_slurm
+@pytest.mark.waits
 def test_a_spare_takes_the_ranks_of_a_lost_node(run):
     run.submit("--max-restarts 1 --spare-nodes 1", 3)
     assert run.nodes(0) == [1, 1, 2, 2]
@@ -133,6 +134,7 @@ def test_a_spare_takes_the_ranks_of_a_lost_node(run):
     assert run.excluded() == ["node2"] and "node3 replaces node2" in run.job.text()
 
 
+@pytest.mark.waits
 def test_without_a_spare_the_job_shrinks_but_not_below_its_minimum(run):
     run.submit("--max-restarts 2 --min-nodes 2", 3)
     assert run.nodes(0) == [1, 1, 2, 2, 3, 3]

@@ -1,8 +1,10 @@
 """Restarts inside a Slurm job, with a few of the faults of `make soak`. Checks: see `recovery`."""
 
+import pytest
 from slurm.recovery import KILL, LOSS, SHORT_TIMEOUT, STOP, Fault, Plan, Trial, undisturbed
 
 
+@pytest.mark.waits
 def test_a_job_recovers_in_its_allocation_from_each_kind_of_fault(slurm, tmp_path):
     faults = [
         Fault(STOP, "snapshot", rank=1, step=5, timeout=SHORT_TIMEOUT),

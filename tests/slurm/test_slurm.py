@@ -37,6 +37,7 @@ def test_a_job_is_submitted_logs_by_rank_and_tells_its_outcome(slurm, tmp_path):
     assert "step 10/10" in (job.out / "logs" / "rank-0000.log").read_text()
 
 
+@pytest.mark.waits
 def test_a_killed_rank_is_named_and_the_job_is_requeued_without_bad_nodes(slurm, tmp_path):
     job = slurm.submit(tmp_path, 0, program=[str(HERE / "programs" / "no_handler.py")])
     job.until(lambda: (tmp_path / "starts").exists() and (job.out / "rank.1").exists(), "to run")
@@ -49,6 +50,7 @@ def test_a_killed_rank_is_named_and_the_job_is_requeued_without_bad_nodes(slurm,
     assert re.fullmatch(r"node\d", host) and job.show("ExcNodeList") == "node3"
 
 
+@pytest.mark.waits
 def test_a_stopped_rank_is_named_after_the_timeout_and_ended(slurm, tmp_path):
     program = [str(HERE.parent / "system" / "programs" / "faults.py"), "stop", "1000"]
     job = slurm.submit(tmp_path, 0, program=program, max_requeues=0)

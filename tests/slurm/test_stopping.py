@@ -115,6 +115,7 @@ def test_after_preemption_jobs_resume_and_finish_once(slurm, tmp_path):
         assert job.text().count("outcome: ") == 2, "Slurm 24.11 starts the script a third time"
 
 
+@pytest.mark.waits
 def test_jobs_that_die_at_a_preemption_or_outlast_its_grace_time_are_requeued(slurm, tmp_path):
     ignore = "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
     dies = training(slurm, tmp_path, "no_handler")
@@ -146,6 +147,7 @@ def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path):
     each(stop, ["readme", "no_handler"])
 
 
+@pytest.mark.waits
 def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path, straight):
     """The jobs share the minute and a half that Slurm takes to end the one without a handler."""
 
@@ -179,6 +181,7 @@ def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path, straight)
     assert finish(killed) == b"finished"
 
 
+@pytest.mark.waits
 def test_a_job_that_slurm_requeues_goes_on_unless_it_is_stopped_in_the_queue(slurm, tmp_path):
     job = training(slurm, tmp_path, "no_handler")
     slurm.run("scontrol", "requeue", job.number)
@@ -191,6 +194,7 @@ def test_a_job_that_slurm_requeues_goes_on_unless_it_is_stopped_in_the_queue(slu
     assert len(starts(job)) == 2 and "nothing to do: the run is stop" in job.text()
 
 
+@pytest.mark.waits
 def test_restarts_work_with_export_none_and_a_total_of_gpus(slurm, tmp_path):
     keys = {"max_restarts": 1, "standby": "json", "spare_nodes": 1}
     keys["setup"] = [f"PATH={slurm.run('printenv', 'PATH').strip()}"]  # to find this Slurm
@@ -206,6 +210,7 @@ def test_restarts_work_with_export_none_and_a_total_of_gpus(slurm, tmp_path):
     assert job.show("Restarts") == "0" and "could not be checked" not in job.text(), job.text()
 
 
+@pytest.mark.waits
 def test_a_requeue_keeps_the_nodes_that_the_user_has_excluded(slurm, tmp_path):
     job = training(slurm, tmp_path, "no_handler", "--exclude=node1", nodes=1)
     other = "node2" if job.show("BatchHost") == "node3" else "node3"

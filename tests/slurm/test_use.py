@@ -15,6 +15,7 @@ from mpitrain.cli.launcher import command
 from mpitrain.comm import table
 
 
+@pytest.mark.waits
 def test_the_tasks_of_an_array_are_runs_of_their_own(slurm, tmp_path):
     program = ["--", "sh", "-c", "echo $0 > $1/task", "{task}", "{run_dir}"]
     array = slurm.submit(tmp_path, 0, nodes=1, words=["--array=3-4"], program=program)
@@ -24,6 +25,7 @@ def test_the_tasks_of_an_array_are_runs_of_their_own(slurm, tmp_path):
         assert task.outcome()[0] == "done" and (task.out / "task").read_text() == f"{number}\n"
 
 
+@pytest.mark.waits
 def test_a_link_of_a_chain_runs_only_if_the_one_before_has_not_finished(slurm, tmp_path):
     program = [str(HERE.parent / "system" / "programs" / "handles.py"), "SIGUSR1"]
     first, second, third = slurm.submit_all(tmp_path, 0, program=program, words=["--chain=3"])
@@ -157,6 +159,7 @@ def test_the_doctor_names_a_link_that_is_slower_than_its_port(slurm, tmp_path):
 
 
 @pytest.mark.parametrize("hosts", [["node2"], ["node1", "node3"]])
+@pytest.mark.waits
 def test_the_doctor_tries_gpu_transports_on_the_nodes_of_its_step(slurm, tmp_path, hosts):
     """A pair without node1 can deadlock in Slurm's PMIx plugin: see jobs/README.md."""
     is_open_mpi = command.find_mpi().vendor == "Open MPI"

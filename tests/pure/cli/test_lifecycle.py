@@ -119,6 +119,7 @@ def state_after(template, code):
     "template, state, event, expected",
     [(template, *row) for template in TEMPLATES for row in ROWS if applies(template, *row[:2])],
 )
+@pytest.mark.waits
 def test_a_batch_script_follows_the_row(run_script, template, state, event, expected):
     if event in (life.RESTART, life.SUBMISSION) or (state, event) == ("requeue", "stop request"):
         before = ENTER[state] + "; touch run/stop" * (event == life.STOP_REQUEST)

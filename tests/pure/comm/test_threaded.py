@@ -89,6 +89,7 @@ def test_who_must_wait_for_a_rank_that_has_returned_is_told_so(synchronizer: str
 
 
 @pytest.mark.long
+@pytest.mark.waits
 def test_time_in_which_the_process_is_stopped_does_not_count() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", STOPPED], text=True, stdout=subprocess.PIPE

@@ -20,7 +20,7 @@ from mpitrain.executors.engine.call_log import CallLog
 from mpitrain.executors.engine.caller import Caller
 from mpitrain.executors.engine.control import mix
 
-pytestmark = pytest.mark.usefixtures("either")
+pytestmark = [pytest.mark.usefixtures("either"), pytest.mark.waits]
 
 
 class Ranks:

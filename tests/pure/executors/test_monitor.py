@@ -194,6 +194,7 @@ def test_a_node_is_alive_until_its_next_copy_is_overdue(monkeypatch):
 @pytest.mark.long
 @pytest.mark.parametrize("after", [0, pytest.param(20, marks=pytest.mark.rare)])
 @pytest.mark.parametrize("stopped", [{0}, {1}, {0, 1}, {0, 1, 2, 3}], ids=str)
+@pytest.mark.waits
 def test_a_leader_or_analysing_node_that_stops_is_replaced_and_named(make_job, stopped, after):
     job = make_job(5)
     job.run(1, stalled=False)

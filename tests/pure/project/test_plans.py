@@ -125,6 +125,18 @@ def test_a_stage_runs_suites_together_only_within_its_ranks(script_suites, monke
     assert run.main(["mine"]) == 0
 
 
+def test_a_suite_runs_beside_others_that_still_run_one_at_a_time(script_suites, monkeypatch):
+    first, second, beside = script_suites(
+        2,
+        a="until test -e c.began; do :; done; touch a.ran",
+        b="mv a.ran b.ran",
+        c="touch c.began; until test -e b.ran; do :; done",
+    )
+    stage = plans.Stage(first, second, beside=[beside], seconds=30, ranks=1)
+    monkeypatch.setitem(plans.PLANS, "mine", [stage])
+    assert run.main(["mine"]) == 0
+
+
 def test_a_stage_may_use_the_time_that_the_one_before_has_left(script_suites, monkeypatch):
     first, second = script_suites(1, a="true", b="true")
     stages = [plans.Stage(first, seconds=60), plans.Stage(second, seconds=0)]
