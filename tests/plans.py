@@ -207,6 +207,7 @@ RARE = [  # before a release: the rare tests that need no cluster, with this env
         beside=[Suite("torture-kills")],
     ),
     Stage(
+        Suite("2", "rare and not many_ranks"),  # some skip on more ranks than cores
         Suite("3", "rare and not four_ranks"),
         Suite("4", "rare and four_ranks"),
         Suite("torch-3"),
