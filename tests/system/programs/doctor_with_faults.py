@@ -9,7 +9,6 @@ import resource
 import signal
 import socket
 import sys
-import threading
 from pathlib import Path
 
 from mpitrain.runtime import launch
@@ -32,8 +31,6 @@ def trial(name):
     hosts = sorted(set(world.allgather(socket.gethostname())))
     if world.rank == 1 and name == "nccl":
         signal.raise_signal(signal.SIGSTOP)
-    if name == "nccl":
-        threading.Event().wait()  # in MPI, each rank would keep a core busy until the timeout
     if world.rank == 1 and name == "cuda-aware mpi":
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         signal.signal(signal.SIGSEGV, signal.SIG_DFL)
