@@ -17,7 +17,7 @@ from mpitrain.comm.world import current
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.executors.runners.spans import check_one
 from mpitrain.utils import flatten
-from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.digests import digest, holds_floats
 from mpitrain.utils.protocols import Comm
 
 IN_PLACE_BYTES = 1 << 20  # from this size on, packing a tensor with others saves little time
@@ -194,7 +194,7 @@ def average_parameters(model: torch.nn.Module, comm: Comm | None = None) -> None
 
 def average_differing(tensors: Mapping[str, torch.Tensor], comm: Comm) -> list[str]:
     """Average the floating-point tensors that differ; return their names. Collective."""
-    found = differing({name: digest(x) for name, x in tensors.items() if has_mean(x)}, comm)
+    found = differing({name: digest(x) for name, x in tensors.items() if holds_floats(x)}, comm)
     compare([fact for name in found for fact in _tensor_facts(repr(name), tensors[name])], comm)
     average_tensors([tensors[name] for name in found], comm)
     return found

@@ -36,7 +36,7 @@ def are_close(first: torch.Tensor, second: torch.Tensor, tolerance: float) -> bo
 
 
 def has_mean(tensor: torch.Tensor) -> bool:
-    """Return whether `tensor` is an ordinary floating-point tensor, which ranks can average."""
+    """Return whether `tensor` holds floats and is a plain tensor or `Parameter`."""
     return type(tensor.data) is torch.Tensor and holds_floats(tensor)
 
 

@@ -290,12 +290,14 @@ def test_parameters_of_a_subclass_are_averaged_within_a_round(overlap):
             loss_of(net, batch(comm.rank, step)).backward()
             opt.step()
         replica = values(net)
+        teacher = torch.nn.ParameterList([replica.detach().clone()])
+        mt.average_parameters(teacher, comm)
         with opt.averaged_model():
             evaluated = values(net)
         assert torch.equal(values(net), replica)
         opt.synchronize()
-        return replica, evaluated, values(net)
+        return replica, values(teacher), evaluated, values(net)
 
-    replicas, evaluated, synchronized = zip(*run(3, program), strict=True)
-    for weights in *evaluated, *synchronized:
+    replicas, teachers, evaluated, synchronized = zip(*run(3, program), strict=True)
+    for weights in *teachers, *evaluated, *synchronized:
         torch.testing.assert_close(weights, sum(replicas) / 3)
