@@ -47,7 +47,7 @@ run: $(INSTALLED)  ## train a small GPT on real text on 2 ranks; ARGS="..." for 
 test: $(INSTALLED)  ## the quick tests, on 1 to 3 ranks; needs no root
 	@$(BIN)/python tests/run.py $(SUITES)
 
-test-rare: $(INSTALLED) recipes  ## before a release: the rare tests that need no cluster; 6 GB
+test-rare: $(INSTALLED) recipes  ## before a release: the rare tests that need no cluster; installs 6 GB
 	@$(BIN)/python tests/run.py rare
 
 test-all: $(INSTALLED) recipes test-beds  ## every suite, with both MPIs: hours; root, Debian; PARTS=all-ranks
@@ -98,7 +98,7 @@ site-test: $(INSTALLED)  ## the multi-rank tests with Debian's MPI, as a cluster
 test-stand-in:  ## the GPU tests without a GPU: torch for CUDA (6 GB) on a simulated driver and NCCL
 	@tests/gpu/cuda/stand_in/run.sh
 
-torture: $(INSTALLED)  ## checkpoints under faults, a hundred kills, late ranks: an hour
+torture: $(INSTALLED)  ## checkpoints under faults, a hundred kills, late ranks, one at a time: up to an hour
 	@$(BIN)/python tests/run.py torture -- $(ARGS)
 
 soak: $(INSTALLED)  ## 100 seeded faults in Slurm jobs that restart; ARGS="--faults 20 --seed 1"; root

@@ -14,14 +14,10 @@ ROOT = Path(__file__).resolve().parent.parent
 ENVIRONMENTS = {"mpich": ".venv", "openmpi": ".venv-openmpi"}
 SIMULATED = "tests/gpu/cuda/stand_in/run.sh"  # Python with simulated GPUs
 PYTEST = "-m pytest -o faulthandler_timeout=600"  # a long test on a busy machine takes minutes
-MAX_RANKS = 6  # at once on two cores; with more, sound ranks miss the deadlines of the tests
+MAX_RANKS = 6  # busy at once on two cores; with more, sound ranks miss the deadlines of the tests
 
 TRAINING = ["checkpoint", "collectives", "comm", "compressors", "data", "gradients", "optim"]
 TRAINING = [f"tests/pure/{name}" for name in (*TRAINING, "synchronizers")]
-TORTURE = {  # each file is a suite too, so that they can run side by side
-    path.stem.replace("test_", "torture-"): path.relative_to(ROOT)
-    for path in ROOT.glob("tests/torture/test_*.py")
-}
 
 
 class Command(NamedTuple):
@@ -51,14 +47,10 @@ COMMANDS = {
     **{f"torch-{n}": on_ranks(n, "tests/torch") for n in (3, 4)},
     "meshes": on_ranks(8, "tests/mpi/test_fsdp_meshes.py"),
     "cluster": Command(900, 4, f"python {PYTEST} tests/cluster"),
-    # Leaves room for one process: on a busy machine, Slurm gives up nodes and grace times end.
+    # Leaves room for one busy process: under more load, Slurm gives up nodes and grace times end.
     "slurm": Command(3000, MAX_RANKS - 1, f"python {PYTEST} tests/slurm"),
     "rdma": Command(5400, 2, "python -m pytest tests/rdma -o faulthandler_timeout=0"),
-    "torture": Command(7200, 4, "python -m pytest tests/torture -o faulthandler_timeout=0"),
-    **{
-        name: Command(3600, 2, f"python -m pytest {path} -o faulthandler_timeout=0")
-        for name, path in TORTURE.items()
-    },
+    "torture": Command(7200, 2, "python -m pytest tests/torture -o faulthandler_timeout=0"),
     "cuda": on_ranks(2, "tests/gpu/cuda"),
     **{f"gpu-{n}": on_ranks(n, "tests/gpu/cuda", SIMULATED) for n in (2, 3)},
     "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/gpu/simulated"),
@@ -172,10 +164,13 @@ def hosted_job(suite):
 
 def hosted_plan(job):
     """Return a job's share of CI, without the stages' limits: a runner's speed is not known."""
-    return [
-        Stage(*(suite for suite in stage.suites if hosted_job(suite) == job), ranks=stage.ranks)
-        for stage in CI
-    ]
+    plan = []
+    for stage in CI:
+        suites = [suite for suite in stage.suites if hosted_job(suite) == job]
+        beside = [suite for suite in suites if suite in stage.beside]
+        others = [suite for suite in suites if suite not in stage.beside]
+        plan.append(Stage(*others, beside=beside, ranks=stage.ranks))
+    return plan
 
 
 HOSTED = {job: hosted_plan(job) for job in ("hosted-commands", "hosted-gpus", "hosted-library")}
@@ -197,14 +192,13 @@ COVERAGE = [  # the quick and long tests that need no root, with this environmen
 
 RARE = [  # before a release: the rare tests that need no cluster, with this environment's MPI
     Stage(
-        Suite("torture-checkpoint_crashes"),
+        Suite("torture", "not (waits or alone)"),
         Suite("system", "rare and (frameworks or restarts or exits or faults)"),
         Suite("pure", "rare"),
-        Suite("torture-checkpoint_flips"),
         Suite("gpu-2", "rare"),
         Suite("gpu-2", "rare", variable=NCCL),
         Suite("gpu-2", "rare", variable=AWARE_MPI),
-        beside=[Suite("torture-kills")],
+        beside=[Suite("torture", "waits")],
     ),
     Stage(
         Suite("2", "rare and not many_ranks"),  # some skip on more ranks than cores
@@ -212,7 +206,7 @@ RARE = [  # before a release: the rare tests that need no cluster, with this env
         Suite("4", "rare and four_ranks"),
         Suite("torch-3"),
         Suite("system", f"rare and {OTHER_COMMANDS}"),
-        Suite("torture-late"),
+        Suite("torture", "alone"),
         ranks=1,
     ),
 ]

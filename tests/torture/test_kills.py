@@ -21,6 +21,7 @@ from mpitrain.cli.launcher import command
 from mpitrain.collectives import TABLE
 from mpitrain.runtime import launch
 
+pytestmark = pytest.mark.waits
 PROGRAM = Path(__file__).parent / "killed.py"
 CASES = 100
 LIMIT = 300  # seconds; of a deadline of 4 s, the answers, the start and the end, on a busy machine
