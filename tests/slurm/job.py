@@ -129,7 +129,8 @@ class Job:
 
     def wait(self, *states):
         """Return once the job is in one of `states`; fail if it has ended in another."""
-        self.until(lambda: self.show("JobState") in (*states, *ENDED), "an end", every=0.3)
+        # One query takes 30 ms of CPU from the tests that run beside this one.
+        self.until(lambda: self.show("JobState") in (*states, *ENDED), "an end", every=1)
         state = self.show("JobState")
         assert state in states, f"{state}\n{self.text()}\n{self.outcome()}"
 
