@@ -18,6 +18,7 @@ MAX_RANKS = 6  # busy at once on two cores; with more, sound ranks miss the dead
 
 TRAINING = ["checkpoint", "collectives", "comm", "compressors", "data", "gradients", "optim"]
 TRAINING = [f"tests/pure/{name}" for name in (*TRAINING, "synchronizers")]
+IGNORE_TRAINING = " ".join(f"--ignore={folder}" for folder in TRAINING)
 
 
 class Command(NamedTuple):
@@ -39,9 +40,11 @@ def on_ranks(count, folder, interpreter="python"):
 COMMANDS = {
     # Plain `pytest` in two halves, one for each core.
     "pytest-training": Command(900, 1, " ".join(["pytest", *TRAINING])),
-    "pytest": Command(900, 1, " --ignore=".join(["pytest", *TRAINING])),
+    "pytest": Command(900, 1, f"pytest {IGNORE_TRAINING}"),
     "mpirun": Command(1200, 2, "mpirun -n 2 python -m pytest --with-mpi"),
     "pure": Command(3000, 1, f"python {PYTEST} tests/pure tests/test_architecture.py"),
+    "pure-training": Command(3000, 1, f"python {PYTEST} {' '.join(TRAINING)}"),
+    "pure-others": Command(3000, 1, f"python {PYTEST} tests/pure {IGNORE_TRAINING}"),
     "system": Command(3000, 2, f"python {PYTEST} tests/system"),
     **{str(n): on_ranks(n, "tests/mpi tests/gpu/mpi") for n in range(1, 9)},
     **{f"torch-{n}": on_ranks(n, "tests/torch") for n in (3, 4)},
@@ -110,7 +113,7 @@ TEST = [
 CI = [  # after `make check` and TEST
     Stage(
         Suite("slurm", "not (rare or only_old_slurm or waits)"),
-        Suite("pure", f"{LONG} and not waits"),
+        Suite("pure-training", f"{LONG} and not waits"),  # both halves would outlast Slurm
         Suite("docs"),
         Suite("recipes"),
         Suite("gpu-packages"),
@@ -141,6 +144,7 @@ CI = [  # after `make check` and TEST
         Suite("system", f"{LONG} and frameworks"),
         Suite("gpu-programs"),
         Suite("system", f"{LONG} and restarts"),
+        Suite("pure-others", f"{LONG} and not waits"),
         Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
         Suite("gpu-2", OVER_MPI),
         Suite("triton"),
