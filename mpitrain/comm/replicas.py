@@ -16,7 +16,7 @@ import torch
 from mpitrain.comm.world import current
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.executors.runners.spans import check_one
-from mpitrain.utils import flatten
+from mpitrain.utils import flatten, subclasses
 from mpitrain.utils.digests import digest, holds_floats
 from mpitrain.utils.protocols import Comm
 
@@ -47,6 +47,7 @@ def broadcast_named(named, comm, root):
         return
     named = sorted(((repr(name), x) for name, x in named if torch.is_tensor(x)),
                    key=lambda pair: pair[0])
+    named = [(name, data) for name, x in named for data in subclasses.data_of(x)]
     for name, x in named:
         if x.layout is torch.strided:
             check_one(x, f"broadcast of {name}")
@@ -94,6 +95,11 @@ def broadcast_tree(tree, comm, root=0):
     tensors = []
 
     def strip(value):
+        if subclasses.is_opaque(value):
+            return value.detach().cpu()  # it is pickled
+        if subclasses.is_wrapper(value):
+            inner, context = subclasses.flatten(value)
+            return _Wrapper(type(value), strip(inner), context, subclasses.meta_like(value))
         if torch.is_tensor(value):
             tensors.append(value.detach().cpu())  # as the others, who have no place for it yet
             return _Place(len(tensors) - 1, value.dtype, tuple(value.shape))
@@ -106,6 +112,8 @@ def broadcast_tree(tree, comm, root=0):
     def fill(value):
         if isinstance(value, _Place):
             return tensors[value.index]
+        if isinstance(value, _Wrapper):
+            return subclasses.unflatten(value.cls, fill(value.inner), value.context, value.like)
         if isinstance(value, dict):
             return {key: fill(item) for key, item in value.items()}
         if isinstance(value, (list, tuple)):
@@ -126,7 +134,16 @@ class _Place:
         self.index, self.dtype, self.shape = index, dtype, shape
 
 
+class _Wrapper:
+    """Stands for a wrapper subclass, with the arguments of `subclasses.unflatten`."""
+
+    def __init__(self, cls, inner, context, like):
+        self.cls, self.inner, self.context, self.like = cls, inner, context, like
+
+
 def _places(value):
+    if isinstance(value, _Wrapper):
+        value = value.inner
     if isinstance(value, _Place):
         return [value]
     if isinstance(value, dict):
@@ -184,12 +201,18 @@ def average_parameters(model: torch.nn.Module, comm: Comm | None = None) -> None
         comm: Default: the Communicator of `mpitrain.init`. With DDP, pass `state.comm`.
 
     Raises:
-        UsageError: `model` is not a module.
+        UsageError: `model` is not a module, or has quantized tensors that differ between ranks.
         Disagreement: On all ranks, if their shapes or dtypes differ.
     """
     if not isinstance(model, torch.nn.Module):
         raise UsageError(f"model={model!r:.60}: give a torch.nn.Module")
-    average_differing(dict([*model.named_parameters(), *model.named_buffers()]), comm or current())
+    tensors, comm = dict([*model.named_parameters(), *model.named_buffers()]), comm or current()
+    quantized = {name: x for name, x in tensors.items() if subclasses.is_quantized(x)}
+    digests = {name: digest(x) for name, x in quantized.items() if not subclasses.is_opaque(x)}
+    if found := differing(digests, comm):
+        raise UsageError(f"{found[0]!r} differs between ranks, and its quantized codes have no "
+                         "mean: average the model before you quantize it")
+    average_differing(tensors, comm)
 
 
 def average_differing(tensors: Mapping[str, torch.Tensor], comm: Comm) -> list[str]:
@@ -238,7 +261,7 @@ def facts(model, optimizer, names, options):
 def _tensor_facts(subject, tensor):
     if torch.nn.parameter.is_lazy(tensor):
         return [(subject, "uninitialized")]
-    strides = torch.empty_like(tensor, device="meta").stride()
+    strides = subclasses.meta_like(tensor).stride()
     return [(subject, str(tuple(tensor.shape))),
             (f"the device of {subject}", tensor.device.type),
             (f"the dtype of {subject}", str(tensor.dtype).removeprefix("torch.")),
@@ -248,8 +271,9 @@ def _tensor_facts(subject, tensor):
 def bits(names, params):
     """Return facts about the values: the SHA-1 of each parameter's bytes."""
     return [(f"the digest of parameter {name!r}",
-             hashlib.sha1(p.detach().contiguous().view(-1).view(torch.uint8).cpu().numpy())
-             .hexdigest()[:12]) for name, p in zip(names, params, strict=True)]
+             hashlib.sha1(x.detach().contiguous().view(-1).view(torch.uint8).cpu().numpy())
+             .hexdigest()[:12])
+            for name, p in zip(names, params, strict=True) for x in subclasses.data_of(p)]
 
 
 def compare(found, comm, remedy=""):

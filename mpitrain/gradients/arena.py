@@ -27,6 +27,7 @@ import torch
 
 from mpitrain.executors.runners import regions
 from mpitrain.executors.runners.storage import retained
+from mpitrain.utils.subclasses import meta_like
 from mpitrain.utils.torch_compat import storage_id
 
 ALIGN = 64  # bytes: a cache line, and the widest vector register
@@ -344,7 +345,7 @@ def _aligned(param, code=None):
 
 def view_like(flat, offset, param):
     """Return a view of `flat` with the shape and, where it is dense, the strides of `param`."""
-    strides = torch.empty_like(param, device="meta").stride()
+    strides = meta_like(param).stride()
     return torch.as_strided(flat, param.size(), strides, flat.storage_offset() + offset)
 
 

@@ -12,6 +12,7 @@ import torch
 from mpitrain.utils import flatten, torch_compat
 from mpitrain.utils.dtensors import by_sharding, shard_of, sharding_ids
 from mpitrain.utils.protocols import Channel, Work
+from mpitrain.utils.subclasses import data_of, is_quantized
 
 
 class Buffers:
@@ -83,6 +84,10 @@ class Buffers:
         unique = {}  # modules may share a buffer
         for module, name in self._names:
             buffer = getattr(module, name, None)
-            if buffer is not None and (self._mode != "mean" or buffer.is_floating_point()):
+            if buffer is not None and (self._mode != "mean" or _has_mean(buffer)):
                 unique[id(buffer)] = buffer
-        return list(unique.values())
+        return [tensor for buffer in unique.values() for tensor in data_of(buffer)]
+
+
+def _has_mean(buffer: torch.Tensor) -> bool:
+    return buffer.is_floating_point() and not is_quantized(buffer)

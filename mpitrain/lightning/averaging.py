@@ -14,6 +14,7 @@ from mpitrain.comm.replicas import average_differing, differing
 from mpitrain.errors import ResultWarning
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.digests import digest
+from mpitrain.utils.subclasses import address_of
 
 from .framework import callbacks, rank_zero_warn
 
@@ -104,12 +105,12 @@ class AveragingScope:
         """Return the tensors that are shaped like a parameter, but are not the model's own."""
         module = self._trainer.lightning_module
         shapes = {param.shape for param in module.parameters()}
-        own = {tensor.data_ptr() for _, tensor in _tensors(module, "")}
+        own = {address_of(tensor) for _, tensor in _tensors(module, "")}
         weights = {}
         for key, state in states.items():
             found = {name: x for name, x in _tensors(state, key) if x.shape in shapes}
             if any(x.dim() for x in found.values()):  # scalars alone are scores
-                weights.update({name: x for name, x in found.items() if x.data_ptr() not in own})
+                weights.update({name: x for name, x in found.items() if address_of(x) not in own})
         return weights
 
 

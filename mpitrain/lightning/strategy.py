@@ -32,6 +32,7 @@ from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
 from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.subclasses import values_of
 from mpitrain.utils.torch_compat import module_metadata
 
 from . import internals, loading, restart
@@ -318,7 +319,7 @@ class MPITrainStrategy(DDPStrategy):
     def _weights(self) -> dict[str, torch.Tensor]:
         module = self._trainer.lightning_module
         tensors = [*module.named_parameters(), *module.named_buffers()]
-        return {name: tensor.detach() for name, tensor in tensors if has_mean(tensor)}
+        return {name: x.detach() for name, tensor in tensors if has_mean(x := values_of(tensor))}
 
     def _progress(self) -> tuple[int, int, bool]:
         trainer = self._trainer

@@ -25,6 +25,7 @@ from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.digests import are_close, has_mean, sketch
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.subclasses import values_of
 from mpitrain.utils.torch_compat import disable_dynamo, scale_if_any
 from mpitrain.utils.user_code import warn
 
@@ -207,7 +208,7 @@ class DriftCheck:
             captures = param.is_cuda and torch.cuda.is_current_stream_capturing()
             if name in self._sketches or captures:
                 continue
-            flat = shard_of(param).detach().reshape(-1)
+            flat = values_of(shard_of(param)).detach().reshape(-1)
             if flat.numel() > SAMPLE_ELEMENTS:
                 blocks = flat.split(SAMPLE_ELEMENTS)
                 flat = blocks[self._messages // DRIFT_INTERVAL % len(blocks)]
@@ -288,7 +289,7 @@ class DriftCheck:
 
 
 def _can_sum(param: torch.Tensor) -> bool:
-    return has_mean(param) and param.itemsize > 1  # torch cannot sum float8
+    return has_mean(values_of(param)) and param.itemsize > 1  # torch cannot sum float8
 
 
 def with_dataset(checksum: Checksum, comm: Comm) -> CombinedChecksum:

@@ -34,6 +34,7 @@ from mpitrain.optim.updates import heap
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.subclasses import data_of
 from mpitrain.utils.torch_compat import disable_dynamo
 
 
@@ -58,7 +59,7 @@ class ModelTensors:
         if any(is_lazy(p) and id(p) not in in_model for p in self.params):
             raise UsageError("the optimizer has a lazy parameter that is not in the model; add it")
         if size > 1:
-            check_storage(self.parameters)
+            check_storage({name: data_of(x)[0] for name, x in self.parameters.items()})
             if options["compressor"] is not None:  # raises for a pattern without a match
                 compressors.assign_compressors(options["compressor"], self.shaped(), self.names)
 

@@ -30,6 +30,7 @@ from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.optimizer_list import is_zero
+from mpitrain.utils.subclasses import is_quantized, values_of
 
 RATES = "lr", "initial_lr"  # options that each job sets itself
 
@@ -57,12 +58,17 @@ class Learner:
                     f"{name!r} is lazy or sparse, but a SharedRun needs dense tensors: run a "
                     "forward pass first, or register it with persistent=False"
                 )
+            if is_quantized(tensor):
+                raise UsageError(
+                    f"{name!r} is a {type(tensor).__name__}, but a SharedRun needs plain tensors: "
+                    "leave quantized weights out of the model that you pass"
+                )
         self.layout = _layout(named)
         stepped = {name for group in names.group_names(self._optimizer, model) for name in group}
         self.trained = {
             name: tensor
             for name, tensor in self.tensors().items()
-            if has_mean(tensor) and (name in stepped or tensor.requires_grad)
+            if has_mean(values_of(tensor)) and (name in stepped or tensor.requires_grad)
         }
         for codec in compressors.list_compressors(compressor):
             if not compressors.traits_of(codec).is_codec:

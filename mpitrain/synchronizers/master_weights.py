@@ -15,6 +15,7 @@ from mpitrain.synchronizers.replica import wide_dtype
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import shard_of
+from mpitrain.utils.subclasses import address_of, is_wrapper, values_of
 
 
 @contextmanager
@@ -39,7 +40,7 @@ def on_master_weights(tools: Tools) -> Iterator[None]:
     finally:
         with torch.no_grad():
             for i, target in *copies, *enumerate(params):
-                if target.data_ptr() != current[i].data_ptr():
+                if address_of(target) != address_of(current[i]):
                     target.copy_(current[i].reshape(target.shape))
         current[:] = params
 
@@ -47,15 +48,15 @@ def on_master_weights(tools: Tools) -> Iterator[None]:
 def find_copies(tools: Tools) -> list[tuple[int, Tensor]]:
     """Return (parameter index, tensor) for each key of the state whose tensors all are copies."""
     params, copies = tools.params, []
-    indices = {param.data_ptr(): i for i, param in enumerate(params)}  # they may be FSDP2's shards
+    indices = {address_of(param): i for i, param in enumerate(params)}  # they may be FSDP2's shards
     by_key: dict[object, list[tuple[int, Tensor]]] = defaultdict(list)
     for param, state in tools.optimizer.state.items():
-        i = indices.get(shard_of(param).data_ptr()) if isinstance(param, Tensor) else None
+        i = indices.get(address_of(shard_of(param))) if isinstance(param, Tensor) else None
         if i is None or not (param.requires_grad and isinstance(state, dict)):
             continue
         for key, value in state.items():
             if isinstance(value, Tensor) and value.numel() == param.numel():
-                by_key[key].append((i, shard_of(value)))
+                by_key[key].append((i, values_of(shard_of(value))))
     for entries in by_key.values():
         # Moments may be zero like their weights, and a step count may equal a scalar.
         are_equal = all(_rounds_to(value, params[i]) for i, value in entries)
@@ -66,4 +67,6 @@ def find_copies(tools: Tools) -> list[tuple[int, Tensor]]:
 
 def _rounds_to(value: Tensor, param: Tensor) -> bool:
     comparable = has_mean(value) and value.numel() == param.numel()
-    return comparable and torch.equal(value.to(param).reshape(param.shape), param)
+    if not comparable or is_wrapper(param := values_of(param)):
+        return False
+    return torch.equal(value.to(param).reshape(param.shape), param)

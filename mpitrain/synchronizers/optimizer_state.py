@@ -21,14 +21,15 @@ from mpitrain.utils.optimizer_list import (
     state_holders,
 )
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.subclasses import data_of, is_quantized
 from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
 
 def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
-    """Make the state equal on all ranks, as a checkpoint needs; return the bytes averaged.
+    """Make the state equal on all ranks, as a checkpoint needs; return the bytes of that state.
 
-    State that some ranks lack, or that has no mean (lists, integer tables), is copied from the
-    first rank that has it. Collective.
+    A parameter's state is copied whole from the first rank that has it if some ranks lack it, or
+    if a part has no mean: lists, integer tables, and quantized codes with their scales. Collective.
     """
     return sum(_average_state(member, comm) for member in state_holders(optimizer))
 
@@ -40,13 +41,15 @@ def _average_state(optimizer: Optimizer, comm: Comm) -> int:
     layouts = comm.all_gather_object({i: _layout(state) for i, state in states.items()})
     common = {i for i, own in layouts[0].items() if own and all(own == r.get(i) for r in layouts)}
     roots = {i: rank for rank in reversed(range(comm.size)) for i in layouts[rank].keys() - common}
+    nbytes = 0
     for root in sorted(set(roots.values())):
         received = broadcast_tree(
             {i: states[i] for i in states if roots.get(i) == root}, comm, root
         )
+        tensors = filter(torch.is_tensor, tree_leaves(received))
+        nbytes += sum(data.nbytes for tensor in tensors for data in data_of(tensor))
         for i, state in received.items() if comm.rank != root else ():
             optimizer.state[params[i]] = tree_map(partial(_to_device, params[i]), state)
-    nbytes = 0
     for group in by_sharding(sorted(common), sharding_ids(params)):
         values = [states[i][key] for i in group for key in sorted(states[i], key=str)]
         nbytes += average_tensors([value for value in values if _has_mean(value)], comm)
@@ -63,7 +66,10 @@ def _layout(state: dict[Any, Any]) -> list[tuple[str, str]]:
 
 
 def _has_mean(value: object) -> bool:
-    return isinstance(value, torch.Tensor) and (value.is_floating_point() or value.is_complex())
+    """Floats of one byte are codes, too."""
+    if not isinstance(value, torch.Tensor) or is_quantized(value) or value.itemsize == 1:
+        return False
+    return value.is_floating_point() or value.is_complex()
 
 
 def _to_device(param: torch.Tensor, value: object) -> object:
@@ -76,7 +82,8 @@ def _to_device(param: torch.Tensor, value: object) -> object:
 
 def compare_state(optimizer: Optimizer, comm: Comm) -> tuple[bool, bool]:
     """Return whether the ranks' states differ in their shapes, and in their values. Collective."""
-    tensors = [list(filter(_has_mean, values)) for values in _state_values(optimizer)]
+    data = ([x for value in values for x in data_of(value)] for values in _state_values(optimizer))
+    tensors = [list(filter(_has_mean, values)) for values in data]
     shapes = _checksum([sorted(x.numel() for x in each) for each in tensors])
     values = _checksum([sorted(digest(x) for x in each if has_mean(x)) for each in tensors])
     all_shapes, all_values = zip(*comm.all_gather_object((shapes, values)), strict=True)

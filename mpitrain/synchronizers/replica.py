@@ -19,10 +19,12 @@ from mpitrain._compat import renamed_members
 from mpitrain.comm.replicas import compare
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
+from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Part, nbytes_of
 from mpitrain.synchronizers.compressed import CompressedTransport
-from mpitrain.utils.dtensors import by_sharding
+from mpitrain.utils.dtensors import by_sharding, shard_of
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.subclasses import address_of, is_quantized
 
 PART_BYTES = 25 << 20  # the most that is sent at once
 CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
@@ -60,6 +62,7 @@ class Replica:
         return any(param.dtype in ACCUMULATION_DTYPES for param in self.params)
 
     def _allocate(self) -> None:
+        check_averageable(self.params)  # it may have been unfrozen
         templates = dict(zip(self.indices, map(_widened, self.params), strict=True))
         self.arena: Any = Arena(
             templates, self.indices, self._part_bytes, codes=self._codes, shardings=self._shardings
@@ -166,13 +169,24 @@ class Replica:
     @torch.no_grad()
     def add_to_params(self, flats: Flats, factor: float) -> None:
         """Add `factor * flats` to the parameters; only once where they share memory."""
-        params = {param.data_ptr(): param for param in self.params}
-        views = {p.data_ptr(): v for p, v in zip(self.params, self.views_of(flats), strict=True)}
+        params = {address_of(param): param for param in self.params}
+        views = {address_of(p): v for p, v in zip(self.params, self.views_of(flats), strict=True)}
         if self._low_precision:
             for address, view in views.items():  # rounds only once
                 params[address].copy_(params[address].to(view.dtype).add_(view, alpha=factor))
         elif params:
             torch._foreach_add_([*params.values()], [*views.values()], alpha=factor)
+
+
+def check_averageable(params: Iterable[torch.Tensor]) -> None:
+    """Raise UsageError for a trained parameter whose elements are in no plain tensor."""
+    for param in params:
+        if param.requires_grad and is_quantized(shard := shard_of(param)):
+            raise UsageError(
+                f"a trained parameter of shape {tuple(param.shape)} is a {type(shard).__name__}, "
+                "which wraps no single tensor of its values, and a synchronizer cannot average "
+                "quantized codes: freeze it and train adapters, or use compressor='int8' instead"
+            )
 
 
 def wide_dtype(param: torch.Tensor) -> torch.dtype:
@@ -275,7 +289,7 @@ def trainable(params: Sequence[torch.Tensor], known: Iterable[int] = ()) -> list
 def aliases(params: Sequence[torch.Tensor]) -> set[int]:
     """Return the indices of the trainable parameters that have the memory of an earlier one."""
     indices = [i for i in trainable(params) if params[i].numel()]
-    first = {(params[i].data_ptr(), params[i].numel()): i for i in reversed(indices)}
+    first = {(address_of(params[i]), params[i].numel()): i for i in reversed(indices)}
     return set(indices) - set(first.values())
 
 

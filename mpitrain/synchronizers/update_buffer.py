@@ -17,6 +17,7 @@ from torch import Tensor
 
 from mpitrain.gradients.arena import Part, Slot
 from mpitrain.synchronizers.replica import PART_BYTES, Replica
+from mpitrain.utils.subclasses import address_of
 
 PARTS, MIN_PART_BYTES = 16, 4 << 20  # temporaries take a few sixteenths of a model above 64 MiB
 
@@ -93,7 +94,7 @@ class BufferPart:
 def buffer_parts(replica: Replica) -> list[BufferPart]:
     """Return the parts. Of parameters that share their memory, only one takes part."""
     by_memory = {
-        (slot.param.device, slot.param.data_ptr(), slot.param.nbytes): slot.index
+        (slot.param.device, address_of(slot.param), slot.param.nbytes): slot.index
         for slot in replica.arena.slots
     }
     distinct = set(by_memory.values())

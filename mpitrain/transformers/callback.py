@@ -36,6 +36,7 @@ from mpitrain.transformers.resume import Start, export_state, restore_state, say
 from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import reshard, shard_of
 from mpitrain.utils.private_names import is_available, require
+from mpitrain.utils.subclasses import values_of
 from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
 
@@ -396,7 +397,7 @@ def _weights(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     """Return the parameters and buffers, or this rank's shards of them."""
     reshard(model)
     tensors = *model.named_parameters(), *model.named_buffers()
-    return {name: shard for name, tensor in tensors if has_mean(shard := shard_of(tensor))}
+    return {name: x for name, tensor in tensors if has_mean(x := values_of(shard_of(tensor)))}
 
 
 @contextmanager

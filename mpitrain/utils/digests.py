@@ -4,12 +4,17 @@ from zlib import crc32
 
 import torch
 
+from mpitrain.utils.subclasses import data_of, is_opaque, is_wrapper, values_of
+
 COLUMNS = 251  # a prime, so that permuted rows of a matrix change the sums
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 
 def digest(tensor: torch.Tensor) -> int:
     """Return a checksum of the shape and bits. It reads the tensor once, on its own device."""
+    if is_wrapper(tensor) and not is_opaque(tensor):
+        first, *others = map(digest, data_of(tensor))
+        return crc32(repr(others).encode(), first) if others else first
     flat = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,))
     bits = flat.view(_INTEGERS.get(flat.element_size(), torch.int64))
     rest = bits.numel() % COLUMNS
@@ -20,6 +25,7 @@ def digest(tensor: torch.Tensor) -> int:
 
 def sketch(flat: torch.Tensor) -> torch.Tensor:
     """Return a few hundred sums that, unlike a digest, are close if the 1-D tensors are."""
+    flat = values_of(flat)
     if flat.numel() <= 4 * COLUMNS:
         return flat.clone()
     return torch.cat([flat.unfold(0, COLUMNS, COLUMNS).sum(0), flat[-COLUMNS:]])
@@ -41,9 +47,10 @@ def has_mean(tensor: torch.Tensor) -> bool:
 
 
 def holds_floats(tensor: torch.Tensor) -> bool:
-    """Return whether `tensor`, of any subclass, has floating-point values in its own memory."""
-    is_wrapper = type(tensor.data).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
-    if is_wrapper or torch.nn.parameter.is_lazy(tensor):
+    """Return whether the `values_of` a tensor of any subclass are floats in memory."""
+    tensor = values_of(tensor)
+    dispatches = type(tensor.data).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+    if dispatches or torch.nn.parameter.is_lazy(tensor):
         return False
     dense = tensor.layout is torch.strided and not tensor.is_meta
     return dense and (tensor.is_floating_point() or tensor.is_complex())

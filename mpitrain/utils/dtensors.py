@@ -7,30 +7,43 @@ from typing import Any
 import torch
 from torch import Tensor
 
-
-def is_dtensor(value: object) -> bool:
-    module = sys.modules.get("torch.distributed.tensor")  # importing it takes a second
-    return module is not None and isinstance(value, module.DTensor)
+from mpitrain.utils.subclasses import is_dtensor as is_dtensor
+from mpitrain.utils.subclasses import is_wrapper, meta_like, values_of
 
 
 def shard_of(value: Any) -> Any:
-    """Return this rank's shard of a DTensor, and any other value as it is."""
+    """Return the `values_of` this rank's shard of a DTensor, and any other value as it is."""
     if not is_dtensor(value):
         return value
     with torch.no_grad():
-        return value.to_local()
+        return values_of(value.to_local())
 
 
 def sharded_like(param: Any, shard: Tensor) -> Tensor:
     """Return a DTensor with the shape and placements of `param`, whose shard is `shard`."""
     from torch.distributed.tensor import DTensor
 
-    if shard.device.type != param.device_mesh.device_type:  # from_local would move it to the GPU
-        tensor = torch.empty_like(param, dtype=shard.dtype, device=shard.device)
+    mesh, placements = param.device_mesh, param.placements
+    is_offloaded = shard.device.type != mesh.device_type  # from_local would move it to the GPU
+    if is_offloaded and not is_wrapper(shard):
+        tensor = empty_like(param, shard.dtype, shard.device)
         shard_of(tensor).copy_(shard)
         return tensor
-    mesh, placements = param.device_mesh, param.placements
-    return DTensor.from_local(shard, mesh, placements, shape=param.shape, stride=param.stride())
+    tensor = DTensor.from_local(shard, mesh, placements, shape=param.shape, stride=param.stride())
+    return tensor.to(shard.device) if is_offloaded else tensor
+
+
+def empty_like(param: Any, dtype: torch.dtype, device: torch.device | None = None) -> Tensor:
+    """Return a new DTensor like `param`, whose shard is a plain tensor."""
+    from torch.distributed.tensor import DTensor
+
+    device = device or param.device
+    with torch.no_grad():
+        local = param.to_local()
+    if is_wrapper(local):  # empty_like would keep its class, or not be implemented
+        layout = {"shape": param.shape, "stride": param.stride()}
+        param = DTensor.from_local(meta_like(local), param.device_mesh, param.placements, **layout)
+    return torch.empty_like(param, dtype=dtype, device=device, requires_grad=False)
 
 
 def shard_position(tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...]]:

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
+from mpitrain.utils.subclasses import values_of
+
 FUSED_BYTES = 32 << 20  # per flat tensor, which limits the extra memory
 NORM_CHUNK = 1 << 16  # elements whose squares are summed in float32, 20 times as fast as float64
 
@@ -50,7 +52,7 @@ def norm(flats: Iterable[Tensor]) -> float:
 
 def memory_of(tensor: Tensor) -> Tensor:
     """Return a view of the memory of `tensor` that has each element once."""
-    tensor = tensor.detach()
+    tensor = values_of(tensor).detach()
     if 0 in tensor.stride():  # expanded
         tensor = tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
     extent = sum((n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)) + 1

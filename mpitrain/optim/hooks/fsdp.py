@@ -28,6 +28,7 @@ from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
 from mpitrain.utils.optimizer_list import OptimizerList, has_known_step, state_holders
+from mpitrain.utils.subclasses import drop_caches, is_quantized
 from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX, count_hooks
 from mpitrain.utils.user_code import warn
 
@@ -109,7 +110,8 @@ class FSDPState(RegisteredMethod):
     def _follow_shards(self) -> None:
         """FSDP2 may move a shard to pad it, and the program may freeze a parameter."""
         for name, param in self._dtensors.items():
-            if (shard := shard_of(param)).data_ptr() != self._shards[name].data_ptr():
+            shard = shard_of(param)
+            if not is_quantized(shard) and shard.data_ptr() != self._shards[name].data_ptr():
                 self._shards[name].data = shard
             self._shards[name].requires_grad = param.requires_grad
 
@@ -129,6 +131,8 @@ class FSDPState(RegisteredMethod):
     def _open(self) -> Strategy:
         reshard(self._model)  # or the next forward would use parameters that were gathered before
         self._follow_shards()
+        for param in self._dtensors.values():  # a precomputed float8 scale fits only this replica
+            drop_caches(param)
         return super()._open()
 
     @contextmanager

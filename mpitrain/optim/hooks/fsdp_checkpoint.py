@@ -15,7 +15,7 @@ from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.optim.hooks.fsdp_mesh import ShardComm
 from mpitrain.optim.hooks.registered import Parameters
 from mpitrain.optim.method.residual_carryover import split_key
-from mpitrain.utils.dtensors import is_dtensor, shard_of, shard_position, sharded_like
+from mpitrain.utils.dtensors import empty_like, is_dtensor, shard_of, shard_position, sharded_like
 from mpitrain.utils.torch_compat import tree_map, unwrapped_name
 from mpitrain.utils.user_code import warn
 
@@ -44,7 +44,7 @@ def join(state: StateDict, params: Parameters, shard_comm: ShardComm) -> StateDi
         if param is not None and all(each.get((kind, key), dtype) for each in gathered):
             tensor = own.get(kind, {}).pop(key, None)
             if tensor is None or not tensor.numel():  # empty views would look like tied weights
-                tensor = torch.zeros_like(shard_of(param), dtype=dtype)
+                tensor = torch.zeros(shard_of(param).shape, dtype=dtype, device=param.device)
             shard = tensor.view(shard_of(param).shape)
             if shard.storage_offset():  # torch could neither save nor copy such a DTensor
                 shard = shard.clone()
@@ -134,7 +134,7 @@ def own_stages(state: StateDict, names: Sequence[str], origin: Any) -> tuple[Sta
 def empty_shards(outline: StateDict, params: Parameters) -> dict[Tensor, Tensor]:
     """Return an empty DTensor for each tensor that has the shape of its parameter."""
     return {
-        tensor: torch.empty_like(param, dtype=tensor.dtype, requires_grad=False)
+        tensor: empty_like(param, tensor.dtype)
         for _, _, tensor, param in _entries(outline["kept"], params)
         if tensor.shape == param.shape
     }

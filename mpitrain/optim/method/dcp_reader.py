@@ -10,6 +10,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from mpitrain.errors import UsageError
+from mpitrain.utils.dtensors import empty_like
 
 Path = Sequence[str | int]
 
@@ -52,7 +53,7 @@ def _empty(stored: Any, shard: torch.Tensor | None) -> torch.Tensor | None:
     if not isinstance(stored, dcp.TensorStorageMetadata):
         return None
     if shard is not None and shard.shape == stored.size:
-        return torch.empty_like(shard, dtype=stored.properties.dtype, requires_grad=False)
+        return empty_like(shard, stored.properties.dtype)
     return torch.empty(stored.size, dtype=stored.properties.dtype, device="cpu")
 
 

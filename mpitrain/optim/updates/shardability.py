@@ -27,6 +27,7 @@ from torch.optim import Optimizer
 
 from mpitrain.gradients.arena import flat_view
 from mpitrain.optim.updates.twin import Options, clone, copy_attributes, fresh, options_of, step
+from mpitrain.utils.subclasses import is_wrapper
 from mpitrain.utils.torch_compat import (
     TorchDispatchMode,
     is_added_by_torch,
@@ -96,6 +97,8 @@ def static_objection(optimizer: Optimizer) -> str | None:
         return "overrides state_dict()"
     if methods := _user_facing_methods(type(optimizer)):
         return f"has methods that may change all parameters ({', '.join(sorted(methods))})"
+    if any(map(is_wrapper, params)):
+        return "has parameters that wrap other tensors"
     return "has parameters that share memory" if any_aliased(addresses(params)) else None
 
 
