@@ -92,7 +92,7 @@ def broadcast_tree(tree, comm, root=0):
 
     tree: on other ranks anything. Their tensors are new and lie on the CPU.
     """
-    tensors = []
+    tensors, places = [], {}  # by id: what is one tensor stays one
 
     def strip(value):
         if subclasses.is_opaque(value):
@@ -101,8 +101,10 @@ def broadcast_tree(tree, comm, root=0):
             inner, context = subclasses.flatten(value)
             return _Wrapper(type(value), strip(inner), context, subclasses.meta_like(value))
         if torch.is_tensor(value):
-            tensors.append(value.detach().cpu())  # as the others, who have no place for it yet
-            return _Place(len(tensors) - 1, value.dtype, tuple(value.shape))
+            if id(value) not in places:
+                places[id(value)] = _Place(len(tensors), value.dtype, tuple(value.shape))
+                tensors.append(value.detach().cpu())  # as the others, who have no place for it yet
+            return places[id(value)]
         if isinstance(value, dict):
             return {key: strip(item) for key, item in value.items()}
         if isinstance(value, (list, tuple)):
@@ -122,7 +124,8 @@ def broadcast_tree(tree, comm, root=0):
 
     bare = comm.broadcast_object(strip(tree) if comm.rank == root else None, root)
     if comm.rank != root:
-        tensors.extend(torch.empty(p.shape, dtype=p.dtype, device="cpu") for p in _places(bare))
+        distinct = {place.index: place for place in _places(bare)}.values()
+        tensors.extend(torch.empty(p.shape, dtype=p.dtype, device="cpu") for p in distinct)
     _broadcast(tensors, comm, root)
     return tree if comm.rank == root else fill(bare)
 
@@ -159,7 +162,8 @@ def _broadcast(tensors, comm, root):
         return
     for part in flatten.buckets(tensors):
         flat = flatten.join(part)
-        comm.broadcast(flat, root)
+        is_float8 = flat.is_floating_point() and flat.itemsize == 1  # collectives lack these types
+        comm.broadcast(flat.view(torch.uint8) if is_float8 else flat, root)
         if comm.rank != root:
             for memory, value in flatten.split(flat, part):
                 memory.copy_(value)

@@ -48,8 +48,9 @@ def _average_state(optimizer: Optimizer, comm: Comm) -> int:
         )
         tensors = filter(torch.is_tensor, tree_leaves(received))
         nbytes += sum(data.nbytes for tensor in tensors for data in data_of(tensor))
+        moved: dict[Any, Any] = {}
         for i, state in received.items() if comm.rank != root else ():
-            optimizer.state[params[i]] = tree_map(partial(_to_device, params[i]), state)
+            optimizer.state[params[i]] = tree_map(partial(_to_device, params[i], moved), state)
     for group in by_sharding(sorted(common), sharding_ids(params)):
         values = [states[i][key] for i in group for key in sorted(states[i], key=str)]
         nbytes += average_tensors([value for value in values if _has_mean(value)], comm)
@@ -72,12 +73,17 @@ def _has_mean(value: object) -> bool:
     return value.is_floating_point() or value.is_complex()
 
 
-def _to_device(param: torch.Tensor, value: object) -> object:
-    """Move `value` to the device of `param`. Step counters stay on the CPU."""
+def _to_device(param: torch.Tensor, moved: dict[Any, Any], value: object) -> object:
+    """Move `value` to the device of `param`. Step counters stay on the CPU.
+
+    moved: The earlier results. A table that parameters share stays one tensor, as on its sender.
+    """
     if not (isinstance(value, torch.Tensor) and value.dim()):
         return value
     is_shard = is_dtensor(param) and value.shape == shard_of(param).shape
-    return sharded_like(param, value.to(param.device)) if is_shard else value.to(param.device)
+    if (key := (id(value), param.device)) not in moved:
+        moved[key] = value.to(param.device)
+    return sharded_like(param, moved[key]) if is_shard else moved[key]
 
 
 def compare_state(optimizer: Optimizer, comm: Comm) -> tuple[bool, bool]:

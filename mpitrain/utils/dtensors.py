@@ -7,16 +7,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from mpitrain.utils.subclasses import held_by, is_wrapper, meta_like, values_of
 from mpitrain.utils.subclasses import is_dtensor as is_dtensor
-from mpitrain.utils.subclasses import is_wrapper, meta_like, values_of
 
 
 def shard_of(value: Any) -> Any:
     """Return the `values_of` this rank's shard of a DTensor, and any other value as it is."""
     if not is_dtensor(value):
         return value
+    if is_wrapper(shard := held_by(value)):
+        return values_of(shard)
     with torch.no_grad():
-        return values_of(value.to_local())
+        return value.to_local()
 
 
 def sharded_like(param: Any, shard: Tensor) -> Tensor:
@@ -38,9 +40,9 @@ def empty_like(param: Any, dtype: torch.dtype, device: torch.device | None = Non
     from torch.distributed.tensor import DTensor
 
     device = device or param.device
-    with torch.no_grad():
-        local = param.to_local()
-    if is_wrapper(local):  # empty_like would keep its class, or not be implemented
+    if is_wrapper(
+        local := held_by(param)
+    ):  # empty_like would keep its class, or not be implemented
         layout = {"shape": param.shape, "stride": param.stride()}
         param = DTensor.from_local(meta_like(local), param.device_mesh, param.placements, **layout)
     return torch.empty_like(param, dtype=dtype, device=device, requires_grad=False)

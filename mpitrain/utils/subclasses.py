@@ -55,6 +55,12 @@ def flatten(wrapper: Any) -> tuple[dict[str, Tensor], Any]:
     return {name: getattr(wrapper, name) for name in names}, context
 
 
+def held_by(dtensor: Any) -> Tensor:
+    """Return the shard itself. `to_local()` may return a view, which a wrapper may not support."""
+    shard: Tensor = getattr(dtensor, dtensor.__tensor_flatten__()[0][0])
+    return shard
+
+
 def unflatten(cls: Any, inner: dict[str, Tensor], context: Any, like: Tensor) -> Tensor:
     """Return a wrapper of `cls` around `inner`, with the shape and strides of `like`."""
     wrapper: Tensor = cls.__tensor_unflatten__(inner, context, like.shape, like.stride())
@@ -104,8 +110,7 @@ def meta_like(tensor: Tensor) -> Tensor:
 
 def drop_caches(tensor: Any) -> None:
     """Make a wrapper forget what it has derived from values that are about to be replaced."""
-    with torch.no_grad():
-        local = tensor.to_local() if is_dtensor(tensor) else tensor
+    local = held_by(tensor) if is_dtensor(tensor) else tensor
     if is_wrapper(local) and not is_quantized(local):
         for name in flatten(local)[0].keys() - flatten(local.detach())[0].keys():
             setattr(local, name, None)

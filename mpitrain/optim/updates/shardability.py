@@ -58,7 +58,7 @@ class UpdateTraits(NamedTuple):
     """The result of a successful trial."""
 
     elementwise: bool
-    flat: bool  # each parameter's state is a dict of tensors and numbers
+    flat: bool  # each parameter's state is a dict of plain tensors and numbers
     stateful: bool
 
 
@@ -284,6 +284,8 @@ def _compare_splits(
     by_tensor.check_attributes(optimizer)
     entries = [value for state in whole.states().values() for value in state.values()]
     flat = not any(isinstance(value, (dict, list, tuple)) for value in entries)
+    # Whether state is quantized depends on the parameter's size, so the examples may not show it.
+    flat &= not any(map(is_wrapper, [*entries, *tree_leaves([*optimizer.state.values()])]))
     return UpdateTraits(by_element is not None, flat, bool(entries))
 
 

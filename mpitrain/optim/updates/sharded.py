@@ -54,7 +54,7 @@ class Sharded(Lasting):
     def accept(self, traits):
         """Take what was proven, or return why it is not enough."""
         if not traits.flat:
-            return "keeps state in nested containers, which cannot be sharded"
+            return "keeps state in nested containers or tensor subclasses, which cannot be sharded"
         if self.traits is not None and self.traits.elementwise and not traits.elementwise:
             return "computes different updates when a tensor is sharded"
         self.traits = self.traits or traits

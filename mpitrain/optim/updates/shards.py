@@ -14,6 +14,7 @@ import torch
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.gradients.arena import ALIGN, flat_view
 from mpitrain.optim.updates import heap
+from mpitrain.utils.subclasses import is_wrapper
 
 TOGETHER = 8 << 20  # bytes of parameters whose state is gathered at once
 
@@ -126,6 +127,8 @@ def entries(pieces, state):
     """Yield (Entry, tensor or None) for `state`, by parameter number, of `pieces`."""
     for piece in pieces:
         for key, value in state.get(piece.index, {}).items():
+            if is_wrapper(value):  # of the first step; the next one falls back
+                value = piece.tensor.new_empty(value.shape, dtype=value.dtype).copy_(value)
             if torch.is_tensor(value) and value.dim() and value.shape == piece.tensor.shape:
                 yield Entry(piece.index, piece.lo, piece.hi, key, value.dtype, None), value
             else:
