@@ -9,7 +9,7 @@ from mpitrain import trace
 from mpitrain.checkpoint import ranks
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.contents import dtensors, hyperparameters, names, per_rank, streams
-from mpitrain.checkpoint.contents.save_check import find_refusals
+from mpitrain.checkpoint.contents.save_check import find_refusals, watch_optimizers
 from mpitrain.checkpoint.contents.training_state import TrainingState
 from mpitrain.checkpoint.format.layout import file_name, step_of
 from mpitrain.checkpoint.load import load_parts, newest_sound
@@ -259,6 +259,7 @@ class Checkpoints:
         if optimizer is not None or steps.current() is None:
             steps.note_loaded(index.step if index else 0)
         self._apply(index, parts, keep_settings)
+        watch_optimizers(parts)
         for refusal in find_refusals(parts):
             if self._comm.rank == 0:
                 LOG.warning("save() will refuse these objects: %s", refusal)

@@ -20,6 +20,7 @@ from mpitrain.checkpoint.contents import (
     modules,
     names,
     per_rank,
+    quantized_shards,
     rng,
     streams,
 )
@@ -150,6 +151,7 @@ def _check_part(reader, part, parts, comm):
     tree = decode(document, reader.outline)
     if part == "optimizer":
         names.check_optimizer(tree, value, model)
+        quantized_shards.check_optimizer(reader, document, value, model)
         communication.check(reader, value)
     if part in STATEFUL:
         kind, state = tree["class"], tree["state"]
@@ -273,15 +275,18 @@ def _read_optimizer(reader, optimizer, model):
     """Return the saved optimizer; of the state of a DTensor parameter, only this rank's shard."""
     document, targets, state = reader.document("optimizer"), {}, optimizer.state
     saved = {names.clean(name): slots for name, slots in document["state"].items()}
+    quantized = quantized_shards.read_optimizer(reader, document, optimizer, model)
     for group, called in zip(optimizer.param_groups, names.group_names(optimizer, model),
                              strict=True):
         for param, name in zip(group["params"], called, strict=True):
             slots = saved.get(name, {}) if dtensors.is_dtensor(param) else {}
             for slot, value in slots.items():
-                if isinstance(value, dict) and (path := value.get("$tensor")):
+                path = value.get("$tensor") if isinstance(value, dict) else None
+                if path and path not in quantized:
                     targets[path] = dtensors.empty_slot(param, slot, reader.outline(path),
                                                         state.get(param, {}).get(slot))
-    return names.with_clean_names(_read_into(reader, document, targets))
+    tree = _read_into(reader, document, targets, quantized)
+    return names.with_clean_names(with_callables(tree, dict, False))  # refuses an `Unbuilt`
 
 
 def _read_state(reader, item, document):
@@ -298,9 +303,14 @@ def _read_state(reader, item, document):
     return _read_into(reader, document, {paths[tensor]: x for tensor, x in shards.items()})
 
 
-def _read_into(reader, document, targets):
-    """Decode `document`, with the tensors at the paths of `targets` read into those."""
+def _read_into(reader, document, targets, loaded=()):
+    """Decode `document`, with the tensors at the paths of `targets` read into those.
+
+    loaded: the tensors that were read already, by path.
+    """
     def read(path):
+        if path in loaded:
+            return loaded[path]
         target = targets.pop(path, None)
         if target is None:
             return reader.tensor(path)

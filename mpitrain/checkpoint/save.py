@@ -12,7 +12,7 @@ import json
 import os
 
 from mpitrain.checkpoint.agree import on_all, on_root
-from mpitrain.checkpoint.contents import differing, per_rank
+from mpitrain.checkpoint.contents import differing, per_rank, quantized_shards
 from mpitrain.checkpoint.contents.state import collect
 from mpitrain.checkpoint.format.layout import BLOCK, SHARED_RUN, file_name, first_blocks
 from mpitrain.checkpoint.format.rawbytes import bytes_of
@@ -110,13 +110,18 @@ def agreed_state(comm, step, parts, start):
     held = []
 
     def describe():
-        described = _described(comm, step, parts, held)
-        rows = {path: (row.digest, row.nbytes) for path, row in held[0].rows.items()}
-        return described, start(), differing.samples(held[0], comm.size, parts), rows
+        held.append(state := collect(comm.rank, comm.size, parts))
+        rows = {path: (row.digest, row.nbytes) for path, row in state.rows.items()}
+        samples = differing.samples(state, comm.size, parts)
+        return _described(step, state), start(), samples, quantized_shards.find(state), rows
 
     replies = on_all(comm, describe, SaveFailed)
-    state, first = held[0], replies[0][0]
-    for rank, (reply, *_) in enumerate(replies):
+    state, descriptions = held[0], [reply[0] for reply in replies]
+    if quantized := {path for reply in replies for path in reply[3]}:
+        quantized_shards.replace(comm, state, quantized)
+        descriptions = comm.all_gather_object(_described(step, state))
+    first = descriptions[0]
+    for rank, reply in enumerate(descriptions):
         if reply != first:
             every = comm.all_gather_object(state.entries[:state.shared])
             raise Disagreement(_difference(rank, reply, first, every[rank], every[0]))
@@ -134,10 +139,8 @@ def agreed_state(comm, step, parts, start):
     return state, replies[0][1]
 
 
-def _described(comm, step, parts, held):
-    """Collect this rank's State into `held`; return what must be equal on every rank."""
-    state = collect(comm.rank, comm.size, parts)
-    held.append(state)
+def _described(step, state):
+    """Return what must be equal on every rank."""
     tensors = json.dumps(state.entries[:state.shared])
     position = json.dumps(state.position, sort_keys=True, default=str)
     return {"step": step, "tensors": hashlib.sha256(tensors.encode()).hexdigest(),

@@ -14,6 +14,7 @@ import numpy
 import torch
 
 from mpitrain.checkpoint.format.classes import children
+from mpitrain.checkpoint.format.wrappers import Unbuilt
 from mpitrain.checkpoint.storage.directory import LOG
 
 PLACEHOLDER = "mpitrain: not saved: "  # the name follows; part of the stored format
@@ -26,13 +27,19 @@ def without_callables(state: Any) -> Any:
 
 
 def with_callables(saved: Any, current: Callable[[], Any], warns: bool) -> Any:
-    """Return `saved` with each placeholder replaced from the state `current()`, or by None."""
+    """Return `saved` with each placeholder replaced from the state `current()`, or by None.
+
+    An `Unbuilt` tensor takes its class and context from there, too.
+    """
     own_state, kept = functools.cache(current), []
 
     def restore(value: Any, place: Place) -> Any:
-        if not (isinstance(value, str) and value.startswith(PLACEHOLDER)):
+        is_placeholder = isinstance(value, str) and value.startswith(PLACEHOLDER)
+        if not (is_placeholder or isinstance(value, Unbuilt)):
             return value
         own = functools.reduce(lambda tree, key: children(tree).get(key), place, own_state())
+        if isinstance(value, Unbuilt):
+            return value.like(own, "/".join(map(str, place)))
         old, new = (x.removeprefix(PLACEHOLDER) for x in (value, _placeholder(own) or repr(own)))
         change = "" if old == new else f" (it was {old} and is {new:.80})"
         kept.append("/".join(map(str, place)) + change)

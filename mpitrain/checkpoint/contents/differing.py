@@ -21,8 +21,10 @@ from mpitrain.checkpoint.format.layout import BLOCK, Entry, quoted
 from mpitrain.checkpoint.format.rawbytes import bytes_of
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Disagreement, SaveFailed
+from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import shard_position
 from mpitrain.utils.log import log_result
+from mpitrain.utils.subclasses import data_of, is_wrapper
 
 WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
 RUNS, RUN_LENGTH = 64, 16  # the sample of a tensor: evenly spaced runs of so many elements
@@ -37,7 +39,7 @@ def samples(state: Any, size: int, parts: Mapping[str, Any]) -> dict[Any, int]:
     groups: dict[Any, list[Any]] = {"replicated": [], "buffers": []}
     for name, value in state.buffers.items():
         groups.setdefault(_group_of(name), []).append(value)
-    weights, whole = set(), set(map(id, state.buffers.values()))
+    weights, whole = set(), {id(x) for buffer in state.buffers.values() for x in data_of(buffer)}
     kept_equal = _kept_equal(parts["model"], parts["optimizer"], size)
     first_paths: dict[Any, str] = {}
     for entry, tensor in zip(state.entries, state.sources, strict=True):
@@ -146,6 +148,8 @@ def _compare(comm: Any, values: Mapping[Any, Any]) -> list[Any]:
 
 
 def checksum(value: Any) -> int:
+    if is_wrapper(value):
+        return digest(value)
     if not isinstance(value, torch.Tensor):
         return zlib.crc32(per_rank.Row(value, "/model").digest)
     data = bytes_of(value, 0, value.nbytes) if value.nbytes else b""
@@ -159,6 +163,7 @@ def _sample(values: list[Any], weights: set[int], whole: set[int]) -> int:
     weights: The ids of the model's tensors. Of its matrices, such as embeddings, every row counts.
     whole: The ids of the tensors of which every element counts.
     """
+    values = [x for value in values for x in data_of(value) if not is_wrapper(x)]
     tensors = [value for value in values if isinstance(value, torch.Tensor)]
     others = [value for value in values if not isinstance(value, torch.Tensor)]
     small = sum(tensor.nbytes for tensor in tensors) <= WHOLE_BYTES

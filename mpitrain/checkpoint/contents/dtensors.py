@@ -15,7 +15,8 @@ from torch import Tensor
 
 from mpitrain.checkpoint.writing.collective import pieces
 from mpitrain.errors import UsageError
-from mpitrain.utils.dtensors import is_dtensor, shard_of
+from mpitrain.utils.dtensors import empty_like, is_dtensor, shard_of
+from mpitrain.utils.subclasses import data_of, is_opaque, is_quantized, is_wrapper
 
 READ_BYTES = 1 << 23  # the buffer for a shard that is not contiguous in the file or in host memory
 SCALAR_SLOTS = ("step", "mu_product", "eta", "mu")  # plain tensors in torch's optimizers
@@ -61,13 +62,17 @@ def shape_of(tensor: Tensor) -> tuple[int, ...]:
 
 
 def local_tensor(tensor: Any) -> Tensor:
-    return torch.atleast_1d(shard_of(tensor).detach())
+    shard: Tensor = shard_of(tensor)
+    return shard if is_wrapper(shard) else torch.atleast_1d(shard.detach())
 
 
 def identity(tensor: Any) -> tuple[Any, ...]:
     """Return what tied DTensors have in common, also on a rank whose shard is empty."""
     local = local_tensor(tensor)
-    return local.untyped_storage(), local.storage_offset(), tensor.shape, tensor.stride()
+    if is_opaque(local):
+        return (id(local),)
+    memory = ((x.untyped_storage(), x.storage_offset()) for x in data_of(local))
+    return *memory, tensor.shape, tensor.stride()
 
 
 def shard_box(tensor: Any, name: str) -> Box:
@@ -143,6 +148,11 @@ def fill(tensor: Any, name: str, read: Callable[[memoryview, int], None]) -> Non
     itemsize = local.element_size()
     if not bounds:
         return
+    if is_wrapper(local):  # it quantizes the values, as in load_state_dict
+        values = empty_like(tensor, tensor.dtype)
+        fill(values, name, read)
+        local.detach().copy_(local_tensor(values))
+        return
     if len(bounds) == box.numel and local.is_cpu and local.is_contiguous():
         read(memory_of(local), bounds.start * itemsize)
         return
@@ -175,8 +185,9 @@ def empty_slot(param: Any, slot: str, saved: Tensor, current: object) -> Tensor 
     """
     if not is_dtensor(param) or (not saved.ndim and (param.ndim or slot in SCALAR_SLOTS)):
         return None
-    if isinstance(current, Tensor) and is_dtensor(current) and current.shape == saved.shape:
+    is_plain = is_dtensor(current) and not is_quantized(shard_of(current))
+    if isinstance(current, Tensor) and is_plain and current.shape == saved.shape:
         return current.to(saved.dtype)  # reused, or the state would be in memory twice
     if saved.shape == param.shape:
-        return torch.empty_like(param, dtype=saved.dtype, requires_grad=False)
+        return empty_like(param, saved.dtype)
     return None

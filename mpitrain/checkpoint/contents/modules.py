@@ -16,10 +16,11 @@ import torch
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
-from mpitrain.checkpoint.contents import dtensors, names
+from mpitrain.checkpoint.contents import dtensors, names, quantized_shards
 from mpitrain.checkpoint.contents.callables import with_callables, without_callables
 from mpitrain.checkpoint.contents.differing import checksum
 from mpitrain.checkpoint.contents.names import loads_as_module
+from mpitrain.checkpoint.format import wrappers
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.reading.crew import share
 from mpitrain.checkpoint.reading.reader import Reader
@@ -27,6 +28,7 @@ from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch
 from mpitrain.utils import torch_compat
 from mpitrain.utils.log import log_result
+from mpitrain.utils.subclasses import address_of, drop_caches
 
 # The load logic of these accepts only the names and shapes that they save.
 STRICT = ("torch.nn.modules.", "torch.distributed.", "torch._dynamo.")
@@ -67,12 +69,34 @@ def check_model(reader: Reader, document: Any, model: Module, buffers: Any = ())
             raise Mismatch(f"{name!r} is {old} in the checkpoint and {new} in the model")
         if dtensors.is_dtensor(value):
             dtensors.shard_box(value, f"{name!r}")  # refuses what cannot be loaded
+        _check_quantized(reader, document.get(name), value, name)
         place = (_address(value), value.shape) if not is_lazy(value) and value.numel() else name
         if name in parameters and seen.setdefault(place, document[name]) != document[name]:
             raise Mismatch(
                 f"{name!r} shares its tensor with another parameter in the model, and does not in "
                 "the checkpoint"
             )
+
+
+def _check_quantized(reader: Reader, document: Any, tensor: torch.Tensor, name: str) -> None:
+    quantized_shards.check(reader, document, tensor)
+    if not wrappers.is_saved(document):
+        return
+    for target, path in wrappers.match(document, tensor, name):
+        old, new = (f"{tuple(x.shape)} of {x.dtype}" for x in (reader.outline(path), target))
+        if old != new:
+            raise Mismatch(f"{path} is {old} in the checkpoint and {new} in the model")
+
+
+def _fill(reader: Reader, tensor: torch.Tensor, document: Any, name: str) -> None:
+    """Overwrite `tensor` with the encoded one."""
+    if path := quantized_shards.path_of(reader, document):
+        quantized_shards.fill(reader, path, tensor)
+    elif wrappers.is_saved(document):
+        for target, path in wrappers.match(document, tensor, name):
+            reader.fill(target, path)
+    else:
+        reader.fill(tensor, document["$tensor"])
 
 
 def load_model(
@@ -94,10 +118,12 @@ def load_model(
         value, saved = current.get(name), document[name]
         in_place = dtensors.is_dtensor(value) or (name in live and not name.startswith(custom))
         if in_place and getattr(decode(saved, reader.outline), "shape", None) == value.shape:
-            state[name], direct[name] = value, (value, saved["$tensor"])
+            state[name], direct[name] = value, (value, saved, name)
         else:
             state[name] = decode(saved, reader.tensor)
-    share(list(direct.values()), lambda pair: reader.fill(*pair), threads)
+    share(list(direct.values()), lambda item: _fill(reader, *item), threads)
+    for param in inner.parameters():
+        drop_caches(param)
     for name, buffer in names.wrapper_buffers(model).items():
         buffer.copy_(owners.get("wrapper", {}).get(name, buffer))
     if not custom and state.keys() <= live & direct.keys():
@@ -107,7 +133,7 @@ def load_model(
         if name in buffers:
             tensor.copy_(buffers[name])
         else:
-            reader.fill(tensor, document[name]["$tensor"])
+            _fill(reader, tensor, document[name], name)
 
     given = with_callables(renamed(state, inner, owners.get("modules")), inner.state_dict, warns)
     with verified(inner, given, restore, warns):
@@ -118,8 +144,14 @@ def load_model(
         for name in map(names.clean, getattr(result, "unexpected_keys", ())):
             if name not in current and state.keys() != current.keys():
                 raise Mismatch(f"the checkpoint has {name!r}, which is not in the model")
-            if name in live and name in state:
+            # Not only `live` ones: bitsandbytes saves its scales, but does not load them.
+            if name in live and name in state or _fits(state.get(name), current.get(name)):
                 current[name].detach().copy_(state[name])
+
+
+def _fits(saved: Any, current: Any) -> bool:
+    are_plain = type(saved) is type(current) is torch.Tensor
+    return are_plain and saved.shape == current.shape and current.is_contiguous()
 
 
 def _load_leniently(module: Module, state: Any) -> Any:
@@ -246,4 +278,4 @@ def _prefix(module_name: str) -> str:
 def _address(tensor: Any) -> Any:
     if is_lazy(tensor) or tensor.layout != torch.strided:
         return id(tensor)
-    return dtensors.identity(tensor) if dtensors.is_dtensor(tensor) else tensor.data_ptr()
+    return dtensors.identity(tensor) if dtensors.is_dtensor(tensor) else address_of(tensor)

@@ -25,6 +25,7 @@ from mpitrain.checkpoint.reading.opening import Index
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils.optimizer_list import has_known_step, is_zero
+from mpitrain.utils.subclasses import is_quantized
 
 FOLDER = "/per_rank/"
 DATA = FOLDER + "data"
@@ -120,6 +121,8 @@ def _assign(old: Any, new: Any, seen: set[int]) -> Any:
         old[:] = [_assign(a, b, seen) for a, b in zip(old, new, strict=False)] + new[len(old) :]
     elif isinstance(old, deque) and isinstance(new, deque):
         deque.__init__(old, new, new.maxlen)
+    elif is_quantized(old) or is_quantized(new):  # a copy might round
+        return new
     elif torch.is_tensor(old) and torch.is_tensor(new) and old.requires_grad == new.requires_grad:
         if not old.is_contiguous() or (old.shape, old.dtype) != (new.shape, new.dtype):
             return new
@@ -154,17 +157,22 @@ class Row:
 
 def read(reader: Reader, path: str, rank: int) -> Any:
     """Return the state in one row. Raises ValueError or LookupError if it is malformed."""
-    row = memoryview(reader.row(path, rank))
+    document, tensors = parse_row(memoryview(reader.row(path, rank)), f"row {rank} of {path}")
+    return decode(document, tensors.__getitem__)
+
+
+def parse_row(row: memoryview, place: str) -> tuple[Any, dict[str, torch.Tensor]]:
+    """Return the document in the bytes of a `Row`, and its tensors by path."""
     start = LENGTH_BYTES + int.from_bytes(row[:LENGTH_BYTES], "little")
     header, tensors = json.loads(bytes(row[LENGTH_BYTES:start])), {}
     for name, dtype, shape in header["tensors"]:
         nbytes = DTYPES[dtype][0] * math.prod(shape)
         if min(shape, default=0) < 0 or start + nbytes > len(row):
-            raise ValueError(f"{name} does not fit into row {rank} of {path}")
+            raise ValueError(f"{name} does not fit into {place}")
         tensors[name] = empty(dtype, shape)
         fill(tensors[name], lambda buffer, data=row[start : start + nbytes]: _copy(buffer, data))
         start += nbytes
-    return decode(header["tree"], tensors.__getitem__)
+    return header["tree"], tensors
 
 
 def differing_tensors(index: Index) -> list[str]:

@@ -1,12 +1,17 @@
 """Finds at a load what a save of the same objects would refuse, perhaps hours later.
 
-It encodes their state as a save does, but copies no tensor and does not communicate.
+It encodes their state as a save does, but copies no tensor and does not communicate. A new
+optimizer has no state yet, so its tensors are checked after its first step.
 """
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
+from weakref import WeakSet
 
+import torch
 from torch.nn import Module
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from mpitrain.checkpoint.contents import names
@@ -15,6 +20,11 @@ from mpitrain.checkpoint.format.rawbytes import check_plain
 from mpitrain.checkpoint.format.tree import Tensors, encode
 from mpitrain.errors import UsageError
 from mpitrain.utils.dtensors import shard_of
+from mpitrain.utils.optimizer_list import has_known_step, members_of
+from mpitrain.utils.subclasses import is_wrapper
+from mpitrain.utils.torch_compat import tree_leaves
+
+_watched: WeakSet[Optimizer] = WeakSet()
 
 
 def find_refusals(parts: Mapping[str, Any]) -> Iterator[UsageError]:
@@ -26,11 +36,41 @@ def find_refusals(parts: Mapping[str, Any]) -> Iterator[UsageError]:
             state, tensors = _read_state(name, item, parts["model"]), Tensors()
             encode(state, f"/{name}", tensors)
             for path, tensor in tensors.items():
-                check_plain(shard_of(tensor) if name == "model" else tensor, path)
+                local = shard_of(tensor) if name == "model" else tensor
+                if is_wrapper(local):
+                    encode(local, path, Tensors())
+                check_plain(local, path)
         except UsageError as error:
             yield error
         except Exception:  # it may be lazy, or have no state before the first step
             continue
+
+
+def watch_optimizers(parts: Mapping[str, Any]) -> None:
+    """Make the first step raise UsageError if it creates tensors that a load cannot restore."""
+    for item in *members_of(parts["optimizer"]), *(parts["state"] or {}).values():
+        inner = getattr(item, "inner", item) if isinstance(item, Optimizer) else None
+        if isinstance(inner, Optimizer) and not has_known_step(inner) and inner not in _watched:
+            _watched.add(inner)
+            with suppress(AttributeError):  # a wrapper that has not called Optimizer.__init__
+                inner.register_step_post_hook(_FirstStepCheck())
+
+
+class _FirstStepCheck:
+    """It stays registered, because torch lets no hook remove itself."""
+
+    is_due = True
+
+    def __call__(self, optimizer: Optimizer, *_: object) -> None:
+        if torch.compiler.is_compiling() or not (self.is_due and optimizer.state):
+            return
+        self.is_due = False
+        for tensor in filter(is_wrapper, map(shard_of, tree_leaves([*optimizer.state.values()]))):
+            try:
+                encode(tensor, "/optimizer/state", Tensors())
+            except UsageError as error:
+                name = type(optimizer).__name__
+                raise UsageError(f"Checkpoints cannot save the state of {name}: {error}") from None
 
 
 def _read_state(name: str, item: Any, model: Any) -> Any:

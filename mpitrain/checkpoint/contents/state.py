@@ -25,6 +25,7 @@ from mpitrain.checkpoint.format.rawbytes import check_plain
 from mpitrain.checkpoint.format.tree import Tensors, encode
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.utils import torch_compat
+from mpitrain.utils.subclasses import is_wrapper
 from mpitrain.utils.user_code import warn
 
 STATEFUL = ("scheduler", "scaler", "data")  # the parts with state_dict and load_state_dict
@@ -134,7 +135,7 @@ def _encode_owners(parts, weights, tensors):
 def _texts(documents):
     texts = {name: _text_of(name, document) for name, document in documents.items()}
     for marker, (_, tags) in MARKERS.items():
-        if any(re.search(tags, text) for text in texts.values()):
+        if tags and any(re.search(tags, text) for text in texts.values()):
             texts[marker] = b"true"
     return texts
 
@@ -196,7 +197,11 @@ def _shared_entry(path, tensor):
     """Return the Entry of a tensor that the ranks write together: replicated, or a DTensor."""
     if not dtensors.is_dtensor(tensor):
         return entry_of(path, tensor)
-    entry = entry_of(path, dtensors.local_tensor(tensor))
+    local = dtensors.local_tensor(tensor)
+    if is_wrapper(local):  # `quantized_shards` replaces this entry
+        dtype, itemsize = dtype_name(tensor, path)
+        return Entry(path, dtype, tuple(tensor.shape), itemsize, "shards")
+    entry = entry_of(path, local)
     return entry._replace(shape=tuple(tensor.shape), held="shards")
 
 

@@ -1,6 +1,6 @@
 """Describes the class of a saved value as plain data, and restores it.
 
-A load imports nothing and calls no constructor of the program. A name in a file only selects a
+A load imports nothing and calls no constructor of these classes. A name in a file only selects a
 subclass of one of the BASES in an imported module, which the built-in type then instantiates.
 """
 
@@ -35,7 +35,7 @@ def describe(value: Any) -> dict[str, Any] | None:
     base = next((cls for cls in BASES.values() if isinstance(value, cls)), None)
     if base is None:
         return None
-    found = {"base": base.__name__, "class": _name(type(value))}
+    found = {"base": base.__name__, "class": name_of(type(value))}
     if base is Enum:
         return found | {"value": value.value}
     if base is numpy.generic:
@@ -90,7 +90,7 @@ def rebuild(saved: dict[str, Any]) -> Any:
 @functools.cache  # cleared by each load
 def find(base: type, name: str, fields: tuple[str, ...]) -> Any:
     """Return the subclass of `base` with this name, or a substitute with a warning."""
-    cls = _look_up(name)
+    cls = look_up(name)
     fits = isinstance(cls, type) and issubclass(cls, base)
     if fits and (not fields or getattr(cls, "_fields", ()) == fields):
         return cls
@@ -100,14 +100,14 @@ def find(base: type, name: str, fields: tuple[str, ...]) -> Any:
 
 def can_find(cls: type) -> bool:
     """Return whether `find` will reach `cls`, unlike a class that is defined in a function."""
-    return _look_up(_name(cls)) is not None
+    return look_up(name_of(cls)) is not None
 
 
-def _look_up(name: str) -> Any:
+def look_up(name: str) -> Any:
     if name in sys.modules or "." not in name:
         return sys.modules.get(name)
     owner, _, attribute = name.rpartition(".")
-    found = getattr(_look_up(owner), "__dict__", {}).get(attribute)  # getattr could import
+    found = getattr(look_up(owner), "__dict__", {}).get(attribute)  # getattr could import
     return None if hasattr(found, "__del__") else found  # which would run on the file's data
 
 
@@ -136,5 +136,5 @@ def children(value: Any) -> dict[Any, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def _name(cls: type) -> str:
+def name_of(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"

@@ -8,11 +8,15 @@ h5ls and h5dump read it. Integers and floats are little-endian.
                             block_bytes
     /documents/<part>       text: what is not a tensor, as JSON; parts: model, optimizer, scheduler,
                             scaler, data, state, extra, communication, owners, typed, scalars,
-                            settings, provenance
+                            wrappers, quantized, settings, provenance
     /model/<name>           a parameter or buffer, under its name in the model's state_dict, without
                             what a wrapper put before it ("module.", "_orig_mod."); of a DTensor the
                             whole tensor, without mesh or placements
     /optimizer/<name>/<slot>    optimizer state by parameter name: the whole tensor, never a shard
+    <path>/<inner>          the inner tensors of a quantized tensor, such as codes and scales
+    /quantized/<path>       uint8 (shards, n): a DTensor with a quantized shard, instead of <path>.
+                            Row s is {"box": [start, extent], "shard": shard s}, laid out as in
+                            /per_rank. The document `quantized` has [dtype, shape] by <path>
     /scheduler /scaler /data /state /extra      tensors found in rank 0's, by their keys
     /per_rank/data, /per_rank/state/<name>      uint8 (world_size, n), only where ranks differ. Row
                             r is rank r's state: the length of a JSON text (8 bytes); that text,
@@ -58,6 +62,8 @@ lacks: {"$tensor": path}, {"$array": path} (numpy), {"$tuple": [...]}, {"$dict":
 Two keys may name one path: they are one tensor (tied weights). Typed values are {"$parameter":
 [path, requires_grad]} and {"$typed": {"base", "class", "value", ...}}, see `classes`. A NumPy
 scalar, or a list of one type of them, is tagged with kind and size: {"$f4": 0.5}, {"$i8": [1, 2]}.
+A quantized tensor is {"$wrapper": {"class", "dtype", "shape", "stride", "inner", "context"}}, see
+`wrappers`; "context" is left out if it is not plain data.
 A function or class in a module's state dict is the text "mpitrain: not saved: NAME".
 
 The document `owners` has "classes" and "layouts" of optimizers and schedulers, "modules", the
@@ -90,7 +96,8 @@ system is coherent, every file has one writer: rank 0 writes all blocks of a sha
 **Versions.** A reader refuses a file whose min_reader is above its own VERSION and ignores groups
 and documents it does not know. Version 1 is the first; version 2 has `communication`, which readers
 of version 1 do not miss. Version 3 has typed values and then the document `typed`, version 4 the
-tags of NumPy scalars and then `scalars`; a file with neither is written as version 2.
+tags of NumPy scalars and then `scalars`, version 5 quantized tensors and then `wrappers` or
+`quantized`; a file with none of them is written as version 2.
 
 **The directory** holds, besides: `latest`, the name of the newest file, a hint for people which the
 loader does not trust; `history.jsonl`, a line for each commit, load, failure and removal;
@@ -105,10 +112,12 @@ from typing import NamedTuple
 SHARED_RUN = "shared-run.json"  # marks a directory whose checkpoints belong to a SharedRun
 RUN_RECORD = "shared_run"       # the key in their `extra`
 FORMAT = "mpitrain-checkpoint"
-VERSION = 4          # the newest format_version; raised when a reader needs to know
+VERSION = 5          # the newest format_version; raised when a reader needs to know
 MIN_READER = 1       # the oldest VERSION that reads a file without typed values
 # Documents that mark a file: the version that it then needs, and the tags that need it.
-MARKERS = {"typed": (3, rb'{"\$(typed|parameter)":'), "scalars": (4, rb'{"\$[biuf]\d":')}
+MARKERS = {"typed": (3, rb'{"\$(typed|parameter)":'), "scalars": (4, rb'{"\$[biuf]\d":'),
+           "wrappers": (5, rb'{"\$wrapper":'), "quantized": (5, None)}
+QUANTIZED = "/quantized"  # before the path of a DTensor with quantized shards
 BLOCK = 1 << 20      # bytes of a block, as written: small enough to spread and to stay in cache
 SPAN_BLOCKS = 8      # blocks of a DTensor that a rank assembles at a time
 LARGEST_TEXT = 1 << 26  # bytes of one document: as Python objects they take many times as much

@@ -7,6 +7,7 @@ from mpitrain.checkpoint.contents.dtensors import is_dtensor, memory_of
 from mpitrain.checkpoint.format import bulk
 from mpitrain.checkpoint.format.dtypes import dtype_name
 from mpitrain.errors import UsageError
+from mpitrain.utils.subclasses import is_wrapper, values_of
 
 
 def check_plain(tensor, path):
@@ -59,7 +60,7 @@ def empty(dtype, shape):
 
 def fill(tensor, read):
     """Overwrite `tensor`, wherever and however it lies: read(buffer) fills its logical bytes."""
-    target = tensor.detach()
+    target = values_of(tensor).detach()
     direct = _plain(target)
     plain = target if direct else torch.empty(target.shape, dtype=target.dtype, device="cpu")
     if plain.numel():
@@ -71,4 +72,4 @@ def fill(tensor, read):
 def _plain(tensor):
     """Say whether the logical bytes lie in this process's memory as they are."""
     return (tensor.device.type == "cpu" and tensor.is_contiguous() and not tensor.is_conj()
-            and not tensor.is_neg())
+            and not tensor.is_neg() and not is_wrapper(tensor))

@@ -15,10 +15,11 @@ import numpy
 import torch
 
 from mpitrain.checkpoint.contents import callables, dtensors
-from mpitrain.checkpoint.format import classes
+from mpitrain.checkpoint.format import classes, wrappers
 from mpitrain.checkpoint.format.dtypes import DTYPES
 from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.errors import Damaged, UsageError
+from mpitrain.utils.subclasses import is_wrapper, values_of
 from mpitrain.utils.torch_compat import module_metadata
 from mpitrain.utils.user_code import warn
 
@@ -72,7 +73,26 @@ def _encode_items(items, path, tensors):
     return [encode(item, f"{path}/{k}", tensors) for k, item in enumerate(items)]
 
 
+def _encode_wrapper(value, path, tensors):
+    facts, inner, context = wrappers.describe(value, path)
+    document = encode(facts, path, tensors)
+    document["inner"] = {name: encode(x, f"{path}/{quoted(name)}", tensors)
+                         for name, x in inner.items()}
+    try:
+        document["context"] = encode(context, f"{path}/%context", tensors)
+    except UsageError:  # a load takes it from the program's tensor, which a new optimizer lacks
+        if path.startswith("/optimizer/"):
+            raise
+    if path.startswith("/optimizer/") and not classes.can_find(type(value)):
+        raise UsageError(f"{path}: a load cannot restore the class {type(value).__qualname__}: "
+                         "define it at the top level of a module")
+    return {wrappers.TAG: document}
+
+
 def _encode_object(value, path, tensors):
+    value = values_of(value)
+    if is_wrapper(value):
+        return _encode_wrapper(value, path, tensors)
     if type(value) is torch.nn.Parameter and not path.startswith(("/model/", "/optimizer/")):
         return {"$parameter": [tensors.add(value, path), value.requires_grad]}
     if isinstance(value, torch.Tensor):
@@ -158,6 +178,7 @@ _DECODERS = {
     "$float": lambda text, _: float(text),
     "$dtype": _decode_dtype,
     "$parameter": lambda pair, tensor_at: torch.nn.Parameter(tensor_at(pair[0]), pair[1]),
+    wrappers.TAG: lambda described, tensor_at: wrappers.rebuild(decode(described, tensor_at)),
     "$typed": lambda described, tensor_at: classes.rebuild(decode(described, tensor_at)),
 }
 

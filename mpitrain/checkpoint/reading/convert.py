@@ -6,9 +6,11 @@ from collections import OrderedDict
 
 from mpitrain.checkpoint.contents import communication, names, per_rank, rng
 from mpitrain.checkpoint.contents.streams import of_new_rank
+from mpitrain.checkpoint.format import wrappers
 from mpitrain.checkpoint.format.dtypes import DTYPES
-from mpitrain.checkpoint.format.layout import BLOCK, Entry, file_name, unquoted
+from mpitrain.checkpoint.format.layout import BLOCK, QUANTIZED, Entry, file_name, unquoted
 from mpitrain.checkpoint.format.rawbytes import bytes_of
+from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.reading.verify import read_back
 from mpitrain.checkpoint.save import MODES
@@ -60,7 +62,7 @@ def to_torch(index, out):
     import torch
 
     with Reader(index) as reader:
-        state = reader.tree("model")
+        state = decode(_model_document(reader), reader.tensor)
         if versions := (reader.tree("owners") or {}).get("modules"):
             state = OrderedDict(state)
             torch_compat.set_module_metadata(state, {
@@ -75,15 +77,32 @@ def to_torch(index, out):
 
 def _model(reader):
     """Return name -> Stored of the model's tensors; tied ones appear under each name."""
-    document = reader.document("model")
-    if document is None:
-        raise UsageError(f"{reader.index.name} was saved without model=")
+    document = _model_document(reader)
     try:
         return {name: reader.stored(value["$tensor"]) for name, value in document.items()
                 if isinstance(value, dict) and "$tensor" in value}
     except (TypeError, AttributeError) as error:
         raise Damaged(f"{reader.index.name}: its model document is not a list of "
                       "tensors") from error
+
+
+def _model_document(reader):
+    """Return the model's document, with each quantized tensor replaced by its inner tensors."""
+    document = reader.document("model")
+    if document is None:
+        raise UsageError(f"{reader.index.name} was saved without model=")
+    if any(path.startswith(QUANTIZED + "/model/") for path in reader.index.datasets):
+        raise UsageError(f"{reader.index.name} holds quantized shards, which only their library "
+                         "can join: load it in the program, and export there")
+    if not (isinstance(document, dict) and any(map(wrappers.is_saved, document.values()))):
+        return document
+    plain = {}
+    for name, value in document.items():
+        if wrappers.is_saved(value):
+            plain |= {key: {"$tensor": x} for key, x in wrappers.paths_of(value, name).items()}
+        else:
+            plain[name] = value
+    return plain
 
 
 def rewrite(index, out, size, mode):

@@ -4,7 +4,9 @@ import json
 import os
 import threading
 from bisect import bisect_left
+from functools import cached_property
 
+from mpitrain.checkpoint.format.layout import QUANTIZED
 from mpitrain.checkpoint.storage import files
 from mpitrain.errors import Damaged
 
@@ -95,8 +97,15 @@ class Reader:
         """Return a tensor without data, of the dtype and shape of what is at `path`."""
         import torch
 
-        stored = self.stored(path)
-        return torch.empty(stored.shape, dtype=getattr(torch, stored.dtype), device="meta")
+        if QUANTIZED + path in self.index.datasets:
+            dtype, shape = self._quantized[path]
+        else:
+            dtype, shape = self.stored(path).dtype, self.stored(path).shape
+        return torch.empty(shape, dtype=getattr(torch, dtype), device="meta")
+
+    @cached_property
+    def _quantized(self):
+        return self.document("quantized")
 
     def row(self, path, row):
         """Return the bytes of one row."""

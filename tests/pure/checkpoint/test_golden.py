@@ -1,7 +1,8 @@
 """Files of every version of the format that was ever written must stay readable.
 
 golden/version-1 was saved by version 1 of the format from `run()` on one rank; version-2 has what
-the rank keeps back of its gradients, too; version-3 has a typed value, version-4 NumPy scalars.
+the rank keeps back of its gradients, too; version-3 has a typed value, version-4 NumPy scalars,
+version-5 a quantized tensor.
 To add a version: run this file, which saves `run()` anew under golden/, and leave the old ones.
 """
 
@@ -13,6 +14,7 @@ import numpy
 import pytest
 import torch
 from checkpoint_ranks import together
+from wrappers import Quantized
 
 from mpitrain.checkpoint import Checkpoints
 from mpitrain.checkpoint.format import layout
@@ -98,6 +100,10 @@ def test_a_golden_file_is_read_as_it_was_written(tmp_path, golden):
         assert repr(found["extra"].pop("recent")) == "deque([1], maxlen=2)"
     if golden.name >= "version-4":
         assert repr(found["extra"].pop("scalars")) == repr(SCALARS)
+    if golden.name >= "version-5":
+        quantized = found["extra"].pop("quantized")
+        assert type(quantized) is Quantized and quantized.context == "int8"
+        assert (quantized.codes.tolist(), quantized.scale.item()) == ([-127, 1], 0.5)
     assert flat(found["extra"]) == flat(expected["extra"])
     taken = found["optimizer"].taken
     assert flat(taken) == (flat(KEPT) if golden.name != "version-1" else None)
@@ -115,6 +121,7 @@ if __name__ == "__main__":
     state = run()
     state["extra"]["recent"] = deque([1], maxlen=2)
     state["extra"]["scalars"] = SCALARS
+    state["extra"]["quantized"] = Quantized.of(torch.tensor([-63.5, 0.5]))
     torch.manual_seed(2024)
     folder = Path(__file__).parents[1] / "golden" / f"version-{layout.VERSION}"
     path = together(1, lambda comm: Checkpoints(folder, comm=comm).save(3, **state))[0]
