@@ -178,6 +178,8 @@ $(VENV)/.packages: $(VENV)/.created constraints.txt
 		e3nn tensorly tensorly-torch torch-geometric
 	@$(PIP) install -c constraints.txt --no-compile --prefix $(@D) \
 		--no-deps neuraloperator  # its models need no experiment tracker
+	@$(PIP) install -c constraints.txt --no-compile --target $(@D)/quantization \
+		--no-deps torchao bitsandbytes  # apart, or Transformers would import them in every test
 	@touch $@
 
 $(VENV)/.coverage: $(VENV)/.packages

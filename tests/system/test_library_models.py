@@ -1,4 +1,4 @@
-"""Other libraries' models in the own loop and DDP; library_models.py has the checks."""
+"""Other libraries' models in the own loop, DDP and FSDP2; the programs have the checks."""
 
 import re
 
@@ -12,6 +12,8 @@ pytestmark = [pytest.mark.frameworks, pytest.mark.long]
 PROGRAM = PROGRAMS / "library_models.py"
 NAMES = re.findall(r"@model\ndef (\w+)", PROGRAM.read_text())
 CASES = [pytest.param(x, marks=needs_torchscript if "scripted" in x else ()) for x in NAMES]
+QUANTIZED = PROGRAMS / "quantized_models.py"
+QUANTIZED_CASES = re.findall(r"@case\ndef (\w+)", QUANTIZED.read_text())
 
 
 @pytest.fixture(scope="module")
@@ -33,3 +35,22 @@ def test_it_trains_resumes_and_exports(launch, case):
     if case.startswith("fno"):
         assert errors.count("keeps its own _metadata/non_linearity") == 1
         assert "leaves complex parameters dense" in errors
+
+
+@pytest.fixture(scope="module")
+def quantized_launch(request, shell, libraries, tmp_path_factory):
+    folder = ROOT / ".venv" / "recipes" / "quantization"
+    assert folder.exists(), "torchao and bitsandbytes are not installed: run `make recipes`"
+    environ = shell | libraries
+    environ["PYTHONPATH"] += f":{folder}"
+
+    def start(cases):
+        out = tmp_path_factory.mktemp("quantized")
+        return mpitrain("launch", "-n", 2, QUANTIZED, out, *cases, environ=environ, timeout=550)
+
+    return SharedLaunch(2, selected(request, QUANTIZED_CASES), start)
+
+
+@pytest.mark.parametrize("case", QUANTIZED_CASES)
+def test_torchao_and_bitsandbytes(quantized_launch, case):
+    assert "save() will refuse" not in quantized_launch.check(case).stderr
