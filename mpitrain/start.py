@@ -3,7 +3,7 @@
 It tells the program who it is (RANK, WORLD_SIZE, LOCAL_RANK, ...), prepares what must come before
 MPI, runs the program as `__main__`, and turns an uncaught exception, or an exit code other than 0,
 into the end of all ranks. `mpitrain launch` starts ranks through it; an mpiexec or srun line can.
-With `-- program ...` it only sets Slurm's variables, attaches the terminal and executes that.
+With `-- program ...` it only sets Slurm's variables, the terminal and the cores, and executes that.
 """
 
 import atexit
@@ -60,6 +60,7 @@ def main(argv):
     if argv[:1] == ["--"] and argv[1:]:
         _execute(me, argv[1:])
     launch.export(me)
+    launch.bind_cores(me)  # after `export`, so that uneven shares get equally many threads
     if modules := launch.pop_standby_modules():
         standby.wait(modules, attempts.own)
     launch.attach_terminal(me.rank)
@@ -125,6 +126,7 @@ def _execute(me, argv):
     """Replace this process by any program, or supervise it for restarts. Never returns."""
     launch.attach_terminal(me.rank)
     launch.export_slurm(me)
+    launch.bind_cores(me)
     if attempts.own:
         filesystem.revalidate(attempts.own.run_dir)
         os._exit(supervisor.run(argv, attempts.own.run_dir, me.rank))

@@ -14,7 +14,7 @@ from mpitrain.comm import device_backend as device_backends
 from mpitrain.comm import gloo_exit, roll_call, table
 from mpitrain.errors import Broken, Error, Timeout, UsageError
 from mpitrain.executors.watchdog import clocks, neighbours
-from mpitrain.runtime import exit_hooks, launch, mpi_lifecycle, steps
+from mpitrain.runtime import cpu_binding, exit_hooks, launch, mpi_lifecycle, steps
 from mpitrain.runtime.preemption import signals
 from mpitrain.utils import rdma
 
@@ -111,7 +111,22 @@ def connect(comm=None, timeout=None):
     except Timeout:
         _sound = False  # MPI's own end would wait for the others without one
         raise
+    _divide_cores(MPI, parent)
     return parent
+
+
+def _divide_cores(MPI, comm):
+    """Divide the CPU masks that OpenMP would bind alike: see `cpu_binding`. Collective."""
+    local = comm.Split_type(MPI.COMM_TYPE_SHARED, comm.Get_rank())
+    bindings, local_rank = local.allgather(launch.core_binding()), local.Get_rank()
+    local.Free()
+    was_shared = cpu_binding.bind(bindings, local_rank)
+    is_late = was_shared and bindings[local_rank].is_loaded and "torch" in sys.modules
+    if is_late and comm.Get_rank() == 0 and sys.modules["torch"].get_num_threads() > 1:
+        mpi_lifecycle.warn(0, "with OMP_PROC_BIND or OMP_PLACES, `import torch` has bound the "
+                           "OpenMP threads of several ranks to the same cores, and only the main "
+                           "threads can still move; start with `mpitrain launch`, or bind each "
+                           "rank to its own cores with mpiexec or srun")
 
 
 def init_ranks(ranks):

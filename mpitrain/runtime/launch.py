@@ -17,6 +17,7 @@ from mpitrain.errors import MPITrainRuntimeWarning, UsageError
 from mpitrain.runtime import (
     attempts,
     cleanup,
+    cpu_binding,
     mpi_lifecycle,
     pmi_proxy,
     records,
@@ -158,6 +159,12 @@ def load_mpi(variables=os.environ, timeout=None, all_ranks=True):
     return MPI
 
 
+def thread_level(MPI):
+    """Return MPI's thread level as an index of THREAD_LEVELS: its value depends on the ABI."""
+    levels = [getattr(MPI, f"THREAD_{name.upper()}") for name in THREAD_LEVELS]
+    return levels.index(MPI.Query_thread())
+
+
 def set_transport_defaults(me, environ=os.environ):
     """Set our TCP settings before MPI_Init. Local, but all ranks of the job must call it."""
     if not _is_heterogeneous(environ):  # else the components may be told different sizes
@@ -288,6 +295,18 @@ def _job_cores():
     except (AttributeError, OSError):
         return os.cpu_count() or 1
     return len(cpuset | parent)
+
+
+def bind_cores(me, variables=os.environ):
+    """Divide a shared CPU mask before the program loads OpenMP: see `cpu_binding`. Local."""
+    if me.source != "none":
+        rank_variable = LAUNCHERS[me.source][0]
+        cpu_binding.bind_before_program(me.local_rank, me.local_size, rank_variable, variables)
+
+
+def core_binding(variables=os.environ):
+    """Return this rank's `cpu_binding.Binding`. Local."""
+    return cpu_binding.current(variables)
 
 
 def order_gpus(environ=os.environ):

@@ -10,7 +10,7 @@ import subprocess
 import sys
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS, mpitrain
+from launched import COMMAND, LIMIT, PROGRAMS, execute, mpitrain
 
 from mpitrain.cli.launcher import command
 from mpitrain.utils import rdma
@@ -37,6 +37,19 @@ def test_threads_and_ranks_together_fill_the_cores_and_no_more(run_launch):
     for ranks in (1, cores + 1):
         ended = run_launch(ranks, "who.py")
         assert f" {max(1, cores // ranks)} True" in ended.output[0], ended
+
+
+@pytest.mark.long
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+def test_openmp_binds_ranks_to_separate_cores(environ):
+    environ["OMP_PROC_BIND"] = "close"
+    program = PROGRAMS / "openmp_cores.py"
+    launched = mpitrain("launch", "-n", 2, program, environ=environ, code=0)
+    assert "shared: False False" in launched.stdout
+    mpiexec = command.own_mpiexec(command.find_mpi())
+    plain = command.local(mpiexec, command.find_mpi(), 2, 2, [sys.executable, program], root=True)
+    ended = execute(*plain.argv, environ=environ | plain.settings, code=0)
+    assert "shared: True False" in ended.stdout
 
 
 @pytest.mark.long
