@@ -92,13 +92,17 @@ class RankSetGroup(torch_compat.ProcessGroup):
     def _p2p(self, name: str, tensors: list[torch.Tensor], peer: int, tag: int) -> AsyncWork:
         def start() -> AsyncWork:
             post, seconds = getattr(self._ctx.messages, name), self._ctx.seconds
-            return AsyncWork([post(x, peer, tag) for x in tensors], tensors, None, seconds)
+            work = AsyncWork([post(x, peer, tag) for x in tensors], tensors, None, seconds)
+            work.sender = peer if name == "recv" else None
+            return work
 
         return self._launch(name, tensors, start)
 
     def recv_anysource(self, tensors: list[torch.Tensor], tag: int) -> AsyncWork:
-        work = AnySourceWork(self._ctx.messages, tensors, tag, self._ctx.seconds)
-        return self._launch("recvAnySource", tensors, lambda: work)
+        def start() -> AsyncWork:
+            return AnySourceWork(self._ctx.messages, tensors, tag, self._ctx.seconds)
+
+        return self._launch("recvAnySource", tensors, start)
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         monitored_barrier(self._ctx, timeout, wait_all_ranks)
@@ -154,6 +158,7 @@ class RankSetGroup(torch_compat.ProcessGroup):
 
     def shutdown(self) -> None:
         """Release the RankSet for the next group of the same ranks. Local."""
+        self.rank_set.messages.close()
         self.rank_set.in_use = False
 
     abort = shutdown

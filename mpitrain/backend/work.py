@@ -55,6 +55,8 @@ def _backend_error(base: type[Error], message: str) -> Error:
 class AsyncWork(torch_compat.Work):
     """An operation in flight, made of the engine's `works`, whose result is `tensors`."""
 
+    sender: int | None = None  # of a receive that names it
+
     def __init__(
         self,
         works: Sequence[Any],
@@ -113,7 +115,9 @@ class AsyncWork(torch_compat.Work):
         return self._tensors
 
     def source_rank(self) -> int:
-        raise RuntimeError("only a message that was received has a sender")
+        if self.sender is None:
+            raise RuntimeError("only a message that was received has a sender")
+        return self.sender
 
     _source_rank = source_rank
 

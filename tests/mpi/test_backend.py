@@ -266,6 +266,56 @@ def test_a_message_from_anybody_tells_its_sender(rank, size):
     ]
 
 
+def test_a_receive_from_any_rank_needs_no_polling(rank, size):
+    x = torch.zeros(1 << 18, 2)  # too long for an eager send
+    receive = dist.irecv(x[:, 1])
+    dist.isend(torch.full((1 << 18,), rank + 1.0), (rank + 1) % size).wait(timedelta(seconds=20))
+    assert receive._source_rank() == (rank - 1) % size
+    assert not x[:, 0].any() and x[:, 1].eq((rank - 1) % size + 1).all()
+
+
+@pytest.mark.odd_ranks
+def test_chunks_from_any_rank_keep_their_message_and_order(rank, size, monkeypatch):
+    monkeypatch.setattr("mpitrain.backend.p2p.CHUNK_BYTES", 16)
+
+    def message(sender, number):
+        return torch.arange(5) + 10 * number + 100 * sender
+
+    peers = [peer for peer in range(size) if peer != rank]
+    wanted = [(None, 1)] * (2 * len(peers)) + [(None, 2)] * len(peers)
+    buffers = torch.zeros(len(wanted), 5, dtype=torch.int64)
+    works = [dist.irecv(x, peer, tag=tag) for x, (peer, tag) in zip(buffers, wanted, strict=True)]
+    dist.barrier()
+    for number, tag in enumerate((2, 1, 1)):
+        for peer in peers:
+            dist.send(message(rank, number), peer, tag=tag)
+    senders = [work._source_rank() for work in works]
+    for peer in peers:
+        received = [x for x, sender in zip(buffers, senders, strict=True) if sender == peer]
+        assert torch.stack(received).equal(torch.stack([message(peer, n) for n in (1, 2, 0)]))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_named_receive_takes_no_chunk_of_an_earlier_one_from_any_rank(rank, size, monkeypatch):
+    monkeypatch.setattr("mpitrain.backend.p2p.CHUNK_BYTES", 16)
+    x, before = torch.zeros(2, 5, dtype=torch.int64), (rank - 1) % size
+    works = dist.irecv(x[0]), dist.irecv(x[1], before)
+    dist.barrier()
+    for row in torch.arange(10).view(2, 5):
+        dist.send(row, (rank + 1) % size)
+    assert all(work.wait() and work._source_rank() == before for work in works)
+    assert x.flatten().tolist() == list(range(10))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_destroyed_group_receives_nothing_from_any_rank(rank, size):
+    group = dist.new_group(list(range(size)), use_local_synchronization=True)
+    forgotten = dist.irecv(torch.zeros(1), group=group)
+    dist.destroy_process_group(group)
+    with pytest.raises(dist.DistBackendError, match="was destroyed"):
+        forgotten.wait(timedelta(seconds=20))
+
+
 def test_batches_of_messages(rank, size):
     x = torch.empty(3)
     works = dist.batch_isend_irecv(

@@ -31,6 +31,7 @@ class Delivered:
 
     single = quick = local = False  # it is driven step by step
     host_driven = True  # whether the host moves the data, and not a kernel
+    held_by = "the device"
 
     def __init__(self, work, device):
         self.work = work    # until it has ended

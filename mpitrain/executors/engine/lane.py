@@ -94,7 +94,7 @@ class Operation:
     """
 
     alone = False  # whether nothing else of its lane may be under way beside it
-    held = False   # whether it waits for a device
+    held = False   # whether it cannot start yet; `held_by` then says what it waits for
     begun = None
     timed_from = None  # when its timeout starts, on `run_clock`; the fast path needs none
     queued = None  # when it was submitted, if the trace is on
@@ -266,7 +266,7 @@ def describe(work, run=None):
     if run is None:
         operation = next((o for o in work.lane.active if o.work is work), None)
         if operation is not None and operation.held:
-            return f"{text}, awaiting the device"
+            return f"{text}, awaiting {operation.held_by}"
         run = operation and operation.run
     if run is None:
         return f"{text}, not started ({len(work.lane.active)} before it in its lane)"

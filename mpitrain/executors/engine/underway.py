@@ -15,7 +15,7 @@ class Underway:
         self._runner = runner
         self._operations = {}  # Run -> Operation
         self._resumed = []  # operations of which a stage has ended and others may start
-        self.held = []  # operations that wait for a device; who drives asks again, often
+        self.held = []  # operations that cannot start yet; who drives asks again, often
 
     def __len__(self):
         return len(self._operations)

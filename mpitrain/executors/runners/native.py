@@ -84,6 +84,13 @@ class NativeRun:
             return None
         return self.plan.team[peer] if isinstance(self.plan, Exchange) and self.plan.team else peer
 
+    @property
+    def status(self):
+        """The MPI.Status of a library call that is done."""
+        status = MPI.Status()
+        ctypes.memmove(MPI._addressof(status), self.seen.statuses, MPI._sizeof(status))
+        return status
+
     def __del__(self):
         if self.state == "done":  # a failed run is never freed: MPI may still write to it
             self._library.mt_free(self.address)

@@ -51,6 +51,7 @@ class Run:
         self.peer = None          # the rank awaited; once failed, the rank blamed, if known
         self.waiting = []         # the messages of the round that have not ended
         self.folded = 0           # folds of the round that have run
+        self.status = None        # the MPI.Status of a library call
 
     def end(self, error=None, peer=None):
         """Note that it is over."""
@@ -92,7 +93,8 @@ class PythonRunner:
     def start_request(self, request, what):
         """Return the Run of `request`, a call of the MPI library's own. Local."""
         run = Run(what=what)
-        run.waiting = [Posted(0, None, request, MPI.Status())]
+        run.status = MPI.Status()
+        run.waiting = [Posted(0, None, request, run.status)]
         self._active.append(run)
         return run
 
