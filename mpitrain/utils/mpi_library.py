@@ -3,15 +3,22 @@
 import re
 from pathlib import Path
 
+# A line of /proc/self/maps. The path may hold spaces.
+MAPPED = r" (/.*/libmpi(?:ch)?(?:_abi|_cray|_gnu|_intel|_nvidia)?[_\d]*\.so[^/\s]*)"
 
-def loaded_path() -> str:
-    """Return the path of the library's file, or "" if it is unknown."""
+
+def loaded_paths() -> list[str]:
+    """Return the files of all MPI libraries in this process."""
     try:
         mapped = Path("/proc/self/maps").read_text()
     except OSError:
-        return ""
-    found = re.search(r" (/.*/libmpi(?:ch)?(?:_cray|_gnu|_intel|_nvidia)?[_\d]*\.so\S*)", mapped)
-    return found[1] if found else ""
+        return []
+    return list(dict.fromkeys(re.findall(MAPPED, mapped)))
+
+
+def loaded_path() -> str:
+    """Return the path of the library's file, or "" if it is unknown."""
+    return next(iter(loaded_paths()), "")
 
 
 def is_from_wheel(path: str, distribution: str) -> bool:

@@ -75,7 +75,7 @@ def gather(directory):
     peer, link = links.speed(comm)
     traffic = links.traffic(comm)
     mask = tuple(sorted(os.sched_getaffinity(0)))
-    mine = Facts(rank=rank, size=comm.Get_size(), told=me.size, level=MPI.Query_thread(),
+    mine = Facts(rank=rank, size=comm.Get_size(), told=me.size, level=launch.thread_level(MPI),
                  host=socket.gethostname(), mask=mask, siblings=siblings(mask),
                  versions=versions(), code=digest(), clock=offset, error=error,
                  mpi=" ".join(MPI.Get_library_version().partition("\n")[0].strip("\0").split()),

@@ -28,25 +28,21 @@ SHM_NEEDED = 64 << 20  # bytes, however few the ranks: DataLoader workers use /d
 
 # Runs in a child: MPI_Init may abort, hang, or believe to be one of many.
 PROBE = """
-import json, multiprocessing, re, sys
+import json, multiprocessing, sys
 from mpitrain.runtime import launch
+from mpitrain.utils import mpi_library
 MPI = launch.load_mpi()
 facts = {"start_method": multiprocessing.get_start_method(),
          "vendor": MPI.get_vendor()[0], "version": ".".join(map(str, MPI.get_vendor()[1])),
          "standard": list(MPI.Get_version()),
-         "level": MPI.Query_thread(), "size": MPI.COMM_WORLD.Get_size()}
+         "level": launch.thread_level(MPI), "size": MPI.COMM_WORLD.Get_size()}
 for name in sys.argv[1:]:
     try:
         __import__(name)
     except Exception as error:
         facts["broken " + name] = f"{type(error).__name__}: {error}"
 facts["gpus"] = sys.modules["torch"].cuda.device_count() if "torch" in sys.modules else 0
-try:
-    mapped = open("/proc/self/maps").read()
-except OSError:
-    mapped = ""
-pattern = r" (/.*/libmpi(?:ch)?(?:_abi|_cray)?\\.so[^/\\s]*)"   # a path may hold spaces
-facts["libraries"] = sorted(set(re.findall(pattern, mapped)))
+facts["libraries"] = sorted(mpi_library.loaded_paths())
 print("FACTS" + json.dumps(facts))
 launch.finalize()
 """

@@ -22,6 +22,7 @@ from mpitrain.utils import filesystem
 TRIAL = training_trial.__name__
 START_SECONDS = 120  # to start the ranks and MPI
 HANGS = "hangs: no result after {} s (--check-timeout)"
+TCP_PROVIDERS = "tcp", "sockets", "net"  # of libfabric
 METHODS = "dense", "int8", "local steps"
 GROUP_LOOPS = "ddp", "fsdp2", "lightning", "transformers"
 CHECKS = (
@@ -168,17 +169,32 @@ def read_files(folder: Path, pattern: str) -> Iterator[str]:
 def nccl_network(ranks: list[Facts], folder: Path) -> Finding:
     """Report the networks that NCCL's logs name."""
     if not ranks[0].gpus:
-        return Finding("nccl network", "SKIP", "no GPU; see 'transport' for MPI's network")
+        return Finding("nccl network", "SKIP", "no NVIDIA or AMD GPU; see 'transport' for MPI")
     if len({rank.host for rank in ranks}) == 1:
         return Finding("nccl network", "SKIP", "one node")
     logs = read_files(folder, "nccl.*.log")
-    names = sorted({name for log in logs for name in re.findall(r"Using network (.*\S)", log)})
+    names = sorted({name for log in logs for name in find_networks(log)})
     if not names:
         return Finding("nccl network", "SKIP", "cannot tell: NCCL's log names no network")
-    found = ", ".join(names).replace("Socket", "Socket (TCP)")
+    found = ", ".join(names)
     ports = [port for rank in ranks for port in rank.rdma_ports]
     ports += [port for rank in ranks for port in rank.ports if port.startswith("hsn")]  # Slingshot
-    if "Socket" in names and ports:
+    if "TCP" in found and ports:
         remedy = "load the site's network plugin for NCCL; check NCCL_NET and NCCL_IB_DISABLE"
+        if "Socket" not in found:
+            remedy = "load the site's libfabric; check FI_PROVIDER, and what `fi_info -l` lists"
         return Finding("nccl network", "FAIL", f"{found}, although {ports[0]} is active", remedy)
     return Finding("nccl network", "PASS", found)
+
+
+def find_networks(log: str) -> Iterator[str]:
+    """Yield the networks in one rank's log. libfabric's plugin has one name for all providers."""
+    providers = re.findall(r"Selected provider is ([\w;]+)", log, re.IGNORECASE)
+    for name in re.findall(r"Using network (.*\S)", log):
+        if name == "Socket":
+            yield "Socket (TCP)"
+        elif providers and re.search("libfabric|ofi", name, re.IGNORECASE):
+            is_tcp = providers[-1].partition(";")[0] in TCP_PROVIDERS
+            yield f"{name} over {providers[-1]}" + (" (TCP)" if is_tcp else "")
+        else:
+            yield name

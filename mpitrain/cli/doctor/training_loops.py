@@ -192,6 +192,8 @@ def check(comm: Any, loop: str, method: str, folder: Path) -> tuple[str, str]:
     """Train, save, and resume in a model of another seed; return verdict and reason. Collective."""
     if missing := [name for name in PACKAGES.get(loop, []) if not find_spec(name)]:
         return "SKIP", f"{missing[0]} is not installed"
+    if loop == "lightning" and comm.device.type not in ("cpu", "cuda"):
+        return "SKIP", f"Lightning has no accelerator {comm.device.type!r}"
     if comm.size == 1 and method != "dense":
         return "SKIP", "one rank sends nothing"
     shards = device_mesh().size(1) if loop == "fsdp2" else 1

@@ -1,7 +1,9 @@
 """Each check of the doctor is shown to fail on a staged fault, and to pass without one."""
 
 import dataclasses
+import json
 import re
+from unittest import mock
 
 import pytest
 
@@ -129,3 +131,18 @@ def test_a_cray_needs_only_the_launcher_of_its_site(program, tmp_path, monkeypat
     path.parent.mkdir()
     path.touch(0o755)
     assert installation.launcher() == {"mpiexec": str(path)}
+
+
+def test_the_probe_understands_the_standard_abi(monkeypatch, capsys):
+    levels = {"SINGLE": 0, "FUNNELED": 1024, "SERIALIZED": 2048, "MULTIPLE": 4096}  # mpi_abi.h
+    mpi = mock.Mock(**{f"THREAD_{name}": value for name, value in levels.items()})
+    mpi.get_vendor.return_value, mpi.Get_version.return_value = ("MPICH", (5,)), (5, 0)
+    mpi.Query_thread.return_value, mpi.COMM_WORLD.Get_size.return_value = 4096, 1
+    mapped = "7f-80 r-xp 0 08:01 9 /my mpi/libmpi_abi.so.1\n7f-80 r-xp 0 08:01 9 /libmpitrain.so\n"
+    monkeypatch.setattr(doctor.launch, "load_mpi", lambda: mpi)
+    monkeypatch.setattr(doctor.launch, "finalize", lambda: None)
+    monkeypatch.setattr("sys.argv", ["probe"])
+    with mock.patch("pathlib.Path.read_text", return_value=mapped):
+        exec(doctor.PROBE, {})
+    told = json.loads(capsys.readouterr().out.removeprefix("FACTS"))
+    assert (told["level"], told["libraries"]) == (3, ["/my mpi/libmpi_abi.so.1"])

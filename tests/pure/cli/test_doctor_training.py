@@ -64,6 +64,26 @@ def test_nccls_network_is_read_from_its_log(monkeypatch, tmp_path, network, fact
 
 
 @pytest.mark.parametrize(
+    ("line", "network", "expected"),
+    [
+        ("provider is cxi, fabric is cxi", "Libfabric", "PASS Libfabric over cxi"),
+        ("provider is tcp, fabric is 192.0.2.0/24", "OFI", "FAIL OFI over tcp (TCP), although"),
+        ("Provider is tcp;ofi_rxm (found 2 nics)", "AWS Libfabric", "FAIL AWS Libfabric over tcp"),
+        ("provider is tcp", "IB", "PASS IB"),  # the plugin was loaded, and not used
+    ],
+)
+def test_libfabrics_provider_is_read_from_nccls_log(tmp_path, line, network, expected):
+    (tmp_path / "nccl.a.7.log").write_text(f"NET/OFI Selected {line}\nUsing network {network}\n")
+    finding = training.nccl_network(two_nodes(ports={"hsn0": 1}), tmp_path)
+    assert f"{finding.verdict} {finding.found}".startswith(expected)
+
+
+def test_lightning_is_skipped_on_xpu(tmp_path):
+    comm = SimpleNamespace(size=1, device=torch.device("xpu"))
+    assert training_loops.check(comm, "lightning", "dense", tmp_path)[0] == "SKIP"
+
+
+@pytest.mark.parametrize(
     ("crash", "skipped"),
     [("init", 19), ("process group", 13), ("ddp, dense", 2), ("ddp, int8", 0), ("exit", 0)],
 )
