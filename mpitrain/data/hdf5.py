@@ -6,7 +6,6 @@ import contextlib
 import glob
 import operator
 import os
-import re
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, groupby, pairwise
@@ -21,6 +20,7 @@ from mpitrain.data import hdf5_times, staging
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding
 from mpitrain.data.hdf5_comparison import Comparison
 from mpitrain.data.hdf5_files import OPEN_FILES, FileLayout, OpenFile, open_file, probe, read
+from mpitrain.data.hdf5_names import find_backward_joins
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
@@ -161,8 +161,20 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 f"{breaks[0]}, and windows join them (break 1 of {len(breaks)}); {advice}",
                 ResultWarning,
             )
-        elif len(ends) < sum(a < b for a, b in pairwise(starts)) and paths == sorted(paths):
-            _check_order(paths)
+        else:
+            self._check_names(list(ends))
+
+    def _check_names(self, dated: list[int]) -> None:
+        """Warn if the numbers in the names run backwards. The files `dated` are in order."""
+        rows = pairwise(self._row_starts)
+        paths = [path for path, (a, b) in zip(self.paths, rows, strict=True) if a < b]
+        if len(dated) == len(paths) or find_backward_joins([self.paths[n] for n in dated]):
+            return  # the coordinate proves the order, or that the names do not tell it
+        if joins := find_backward_joins(paths):
+            before, after = joins[0]
+            advice = "give a list of the files in order of time"
+            advice += "" if self._sample_per_file else ", or pass across_files=False"
+            warn(f"windows continue from {before!r} into {after!r}; {advice}", ResultWarning)
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -320,16 +332,6 @@ def _parse_window(window: Iterable[int]) -> tuple[tuple[int, ...], int]:
             low, high = min(0, *offsets), max(0, *offsets)
             return tuple(offset - low for offset in offsets), high - low + 1
     raise UsageError(f"window={window!r:.80}: give offsets of rows, such as (0, 6) or range(4)")
-
-
-def _check_order(paths: list[str]) -> None:
-    """Warn if sorting by name put 10.nc before 2.nc. Digits after a decimal point sort well."""
-    key = {path: re.sub(r"(?<!\d)(?<!\d\.)\d+", lambda n: n[0].zfill(20), path) for path in paths}
-    if jumps := [f"{a!r} into {b!r}" for a, b in pairwise(paths) if key[a] > key[b]]:
-        warn(
-            f"windows continue from {jumps[0]}; give a list of the files in order of time",
-            ResultWarning,
-        )
 
 
 def _count_windows(files: list[tuple[int, int]], span: int, across: bool) -> list[tuple[int, int]]:

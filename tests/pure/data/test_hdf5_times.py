@@ -11,6 +11,7 @@ import pytest
 
 import mpitrain as mt
 from mpitrain.comm import threaded
+from mpitrain.data.hdf5_names import find_backward_joins
 
 with patch.dict(os.environ):  # it sets HDF5_PLUGIN_PATH, which would give other tests its filters
     import netCDF4
@@ -141,3 +142,53 @@ def test_files_of_one_sample_are_compared_by_their_date(monkeypatch):
     assert not warning("*.nc", "t", sample_per_file=True)
     monkeypatch.setattr("mpitrain.data.hdf5.MAX_CHECKED_FILES", 3)
     assert not warning("*.nc", sample_per_file=True)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "t1 t2 t10",
+        "nov2020 dec2020 jan2021 feb2021",
+        "30jan 31jan 01feb 02feb",
+        "m1/t0 m1/t1 m2/t0 m2/t1 m10/t0",
+        "t0_m1 t1_m1 t0_m2 t1_m2",
+        "30-12-2020 31-12-2020 01-01-2021 02-01-2021",
+        "31122020 01012021 31012021 01022021",
+        "123120 010121 010221",
+        "t0.125 t0.25 t0.5 t1.0",
+        "run1.9 run1.10 run1.11",
+        "t-2 t-1 t0 t1",
+        "month11 month12 month01",
+        "part1_job907 part2_job35",
+    ],
+)
+def test_names_in_a_possible_order_of_time_are_accepted(names):
+    assert not find_backward_joins(names.split())
+
+
+@pytest.mark.parametrize(
+    ("names", "join"),
+    [
+        ("r2020010103 r2020010100 r2020010105", "r2020010103 r2020010100"),
+        ("run1.0 run1.1 run1.10 run1.2", "run1.10 run1.2"),
+        ("2020_1_1 2020_1_2 2020_10_1 2020_10_2 2020_2_1", "2020_10_2 2020_2_1"),
+        ("d01_12 d02_00 d01_18 d02_06 d02_12 d03_00", "d02_00 d01_18"),
+        ("31-12-2020 01-01-2021 03-01-2021 02-01-2021", "03-01-2021 02-01-2021"),
+        ("10_oct 2_feb", "10_oct 2_feb"),
+    ],
+)
+def test_names_that_run_backwards_are_found(names, join):
+    assert find_backward_joins(names.split())[0] == tuple(join.split())
+
+
+def test_a_given_list_is_judged_by_its_names_unless_a_coordinate_proves_its_order(monkeypatch):
+    paths = [f"{name}.nc" for name in (5, 7, 3, 8, 1)]
+    for day, path in enumerate(paths):
+        write(path[:-3], [day], units=DAYS)
+        with netCDF4.Dataset(path, "a") as file:
+            file.createDimension("n", 1)
+            file.createVariable("undated", "f4", "n")[:] = 0
+    assert "7.nc' into" in warning(paths, "undated")
+    assert not warning(paths)
+    monkeypatch.setattr("mpitrain.data.hdf5.MAX_CHECKED_FILES", 3)
+    assert not warning(paths, sample_per_file=True)
