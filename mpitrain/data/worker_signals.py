@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 import torch
 from torch.utils.data import DataLoader
 
+from mpitrain.data import stateful_loader
 from mpitrain.errors import UsageError
 from mpitrain.runtime import loader_workers
 from mpitrain.runtime.preemption.ending import SIGNALS
@@ -43,7 +44,7 @@ def protect_workers(loader: Loader) -> Loader:
     Lightning do this for their loaders.
 
     Args:
-        loader: A DataLoader, before its first loop. It is changed in place.
+        loader: A DataLoader, before its first loop or `state_dict()`. It is changed in place.
 
     Returns:
         The same loader.
@@ -56,20 +57,29 @@ def protect_workers(loader: Loader) -> Loader:
     """
     if not isinstance(loader, DataLoader):
         raise UsageError(f"loader={loader!r:.60}: pass the torch DataLoader, before you wrap it")
-    return protect_if_loader(loader)
+    return _protect(loader, is_loop_next=False)
 
 
 def protect_if_loader(loader: Loader) -> Loader:
     """Like `protect_workers`, but return any other iterable unchanged."""
+    return _protect(loader, is_loop_next=True)
+
+
+def _protect(loader: Loader, is_loop_next: bool) -> Loader:
+    """With `is_loop_next`, ignore running workers that the next loop replaces."""
     inner = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
     if not (isinstance(inner, DataLoader) and getattr(inner, "num_workers", None)):
         return loader
     if not isinstance(inner.multiprocessing_context, _WorkerContext):
         inner.multiprocessing_context = _WorkerContext(inner.multiprocessing_context)
-        if torch_compat.has_running_workers(inner):
+        if (
+            torch_compat.has_running_workers(inner)
+            or stateful_loader.has_workers_for_next_loop(inner)
+            or (stateful_loader.has_unfinished_loop(inner) and not is_loop_next)
+        ):
             warn(
-                "this DataLoader's persistent workers run already, so a stop signal would end the "
-                "job without a save: call mt.protect_workers(loader) before its first loop"
+                "this DataLoader's workers run already, so a stop signal would end the job without "
+                "a save: call mt.protect_workers(loader) before its first loop or state_dict()"
             )
     return loader
 

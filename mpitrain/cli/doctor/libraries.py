@@ -33,7 +33,10 @@ def report() -> None:
             importlib.import_module(module)
         except Exception as error:
             missing.append(f"mpitrain cannot use {name}: {type(error).__name__}: {error}")
-    missing += filter(None, map(find_problem, FEATURES))
+    for feature, names in list(FEATURES.items()):
+        libraries = {re.split("[.:]", owner)[0] for owner, _ in names}
+        if all(map(find_spec, libraries)) and (problem := find_problem(feature)):
+            missing.append(problem)
     print("\n" + json.dumps({"missing": missing, "untested": untested}))
 
 

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import time
+from contextlib import nullcontext
 
 import pytest
 from torch.utils.data import DataLoader, _utils
@@ -51,6 +52,24 @@ def test_it_says_what_it_cannot_protect():
     list(loader := DataLoader(range(2), persistent_workers=True, **FORKED))
     with pytest.warns(UserWarning, match="before its first loop"):
         mt.protect_workers(loader)
+
+
+@pytest.mark.filterwarnings("error:this DataLoader's workers")
+@pytest.mark.parametrize(
+    ("use", "protect", "warns"),
+    [
+        (StatefulDataLoader.state_dict, mt.protect_workers, True),
+        (StatefulDataLoader.state_dict, worker_signals.protect_if_loader, True),
+        (iter, mt.protect_workers, True),
+        (iter, worker_signals.protect_if_loader, False),  # its loop replaces these workers
+        (list, mt.protect_workers, False),
+    ],
+)
+def test_the_running_workers_of_a_stateful_loader_are_noticed(use, protect, warns):
+    use(loader := StatefulDataLoader(range(2), **FORKED))
+    with pytest.warns(UserWarning, match="run already") if warns else nullcontext():
+        protect(loader)
+    assert list(loader) == [0, 1]
 
 
 def test_the_launcher_names_the_remedy_for_an_unprotected_worker(monkeypatch):
