@@ -59,7 +59,7 @@ class P2PChannel(Lane):
         return [each for each in (*self.queue, *self.active) if isinstance(each, kind)]
 
 
-class Transfer(Operation):
+class ChunkTransfer(Operation):
     """One chunk of a message. Only the engine calls the methods of its subclasses."""
 
     def __init__(self, work: Work, peer: int, tag: int, chunk: Chunk, owner: object) -> None:
@@ -68,14 +68,14 @@ class Transfer(Operation):
         self.peer, self.tag, self.chunk = peer, tag, chunk
 
 
-class Send(Transfer):
+class Send(ChunkTransfer):
     def start(self, runner: Any) -> list[Any]:
         request = self.channel.comm.Isend(self.chunk, self.peer, self.tag)
         self.run = runner.start_request(request, self.work.what)
         return [self.run]
 
 
-class Receive(Transfer):
+class Receive(ChunkTransfer):
     """It is posted after all chunks of earlier receives with its tag."""
 
     held_by = "an earlier recv from any rank"
