@@ -7,6 +7,7 @@ named.
 
 import contextlib
 import gc
+import logging
 import os
 import re
 import secrets
@@ -96,6 +97,12 @@ def pytest_collection_modifyitems(items):
             item.add_marker("rare")
         if item.get_closest_marker("rare"):
             item.add_marker("long")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call():
+    """Remove pytest's handlers from dynamo's trace log: with any, compiling takes much longer."""
+    logging.getLogger("torch.__trace").handlers.clear()
 
 
 def pytest_report_teststatus(report):
