@@ -14,7 +14,7 @@ from torch.nn import functional
 from mpitrain.comm.world import current
 from mpitrain.errors import UsageError
 from mpitrain.utils.private_names import require
-from mpitrain.utils.torch_compat import BATCH_NORM, AnyBatchNorm
+from mpitrain.utils.torch_compat import BATCH_NORM, AnyBatchNorm, never_compile
 
 STATISTICS, GRADIENT = "batch norm statistics", "batch norm gradient"
 
@@ -104,6 +104,7 @@ class SyncBatchNorm(AnyBatchNorm):
         if count >= 2:
             self._track(mean, variance, count)
 
+    @never_compile
     def exchange(self, numbers, what):
         """Add `numbers`, float64 and flat, over the ranks, in place. Collective."""
         if self._ranks.heard is not None:

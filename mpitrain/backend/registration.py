@@ -49,6 +49,8 @@ def _trace_ddp_models() -> Any:
     """Trace every DistributedDataParallel that is constructed from here on; return the handle."""
     import torch
 
+    from mpitrain.utils.torch_compat import skip_function
+
     def on_submodule(parent: Any, name: str, module: Any) -> None:
         if name == "module" and isinstance(parent, torch.nn.parallel.DistributedDataParallel):
             from mpitrain.backend import tracing
@@ -56,6 +58,7 @@ def _trace_ddp_models() -> Any:
             if "module" not in dict(parent.named_children()):
                 tracing.attach(parent, module)
 
+    skip_function(on_submodule)  # dynamo fails on a module under construction
     return torch.nn.modules.module.register_module_module_registration_hook(on_submodule)
 
 

@@ -5,6 +5,7 @@
 """
 
 import contextlib
+import sys
 
 import numpy
 
@@ -20,7 +21,7 @@ from mpitrain.errors import UsageError
 from mpitrain.executors.devices import device
 from mpitrain.executors.engine.caller import Caller
 from mpitrain.executors.engine.control import Control
-from mpitrain.executors.engine.lane import Lane
+from mpitrain.executors.engine.lane import Lane, Work
 from mpitrain.executors.runners import node, regions
 from mpitrain.executors.runners.spans import check_one, copy_of, empty_like, span_of
 from mpitrain.executors.runners.storage import retained
@@ -76,6 +77,8 @@ class Communicator:
         self._new_lane("verbs")
         self.control = Control(GroupLane(self, self._new_lane("control")), self._lanes, run_dir,
                                (self.rank, self.size))
+        if "torch" in sys.modules:
+            _never_compile_collectives()
 
     def __repr__(self):
         return (f"Communicator({self._name}: rank {self.rank} of {self.size}, "
@@ -355,3 +358,15 @@ class Communicator:
                                       bounds=bounds, value=value)
         self._caller.run(self._verbs, collective, span, op, algorithm, root, bounds)
         return value
+
+
+def _never_compile_collectives():
+    """Let compiled functions call collectives. No decorator can, as torch is optional here."""
+    from mpitrain.utils.torch_compat import never_compile
+
+    names = ("all_reduce reduce_scatter all_gather all_gather_v all_to_all broadcast reduce "
+             "barrier broadcast_object all_gather_object")
+    for name in names.split():
+        never_compile(getattr(Communicator, name))
+    for method in Bound.__call__, Bound.start, Work.wait, Work.done:
+        never_compile(method)

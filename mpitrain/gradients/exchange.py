@@ -19,6 +19,7 @@ import time
 
 from mpitrain.gradients import reducer_state as state
 from mpitrain.utils.gpu_streams import SharedStreams
+from mpitrain.utils.torch_compat import never_compile
 
 
 class Gradients:
@@ -143,6 +144,7 @@ class Gradients:
 
     # -- a pass ----------------------------------------------------------------------------------
 
+    @never_compile
     def end(self):
         """End the pass under way, if any: start what has not, wait, hand out the means."""
         if self.open:

@@ -14,8 +14,15 @@ import sys
 
 import torch
 
+from mpitrain.utils.dynamo import check_not_compiled_autograd
 from mpitrain.utils.private_names import require
-from mpitrain.utils.torch_compat import OVERLAP, RUN_BACKWARD, current_graph_task_id, queue_callback
+from mpitrain.utils.torch_compat import (
+    OVERLAP,
+    RUN_BACKWARD,
+    current_graph_task_id,
+    never_compile,
+    queue_callback,
+)
 
 
 class Hooks:
@@ -64,7 +71,10 @@ class Hooks:
         learning, standing = gradients.learning, gradients.standing
         graph_task, strided = current_graph_task_id, torch.strided
 
+        @never_compile
         def fired(param):
+            if param.grad is None:  # an earlier hook has stepped the optimizer, which reduced it
+                return
             if not param.is_cpu:
                 gradients.streams.add(param.device)
             if not gradients.syncing:
@@ -103,6 +113,7 @@ class Hooks:
 
     def _enter(self, task, param):
         """The first gradient of a graph task: it joins the pass under way or begins one."""
+        check_not_compiled_autograd()
         gradients, self._task = self._gradients, task
         if gradients.open and task > max(self._tasks, default=-1) and _outer() is None:
             self._break_off(param)  # the outer one of this pass has the lowest number, if it comes
@@ -114,6 +125,7 @@ class Hooks:
 
     def _end_with(self, node):
         """End the pass with the backward that `node` belongs to; None: with this one."""
+        @never_compile
         def reached(grads):
             handle.remove()
             self._end_with(None)

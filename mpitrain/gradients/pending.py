@@ -32,6 +32,7 @@ class Pending(torch.Tensor):
     __torch_function__ = torch_compat.disabled_torch_function
 
     @classmethod
+    @torch_compat.never_compile
     def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
         pending = next(x for x in torch_compat.tree_leaves((args, kwargs))
                        if isinstance(x, Pending))
@@ -47,6 +48,7 @@ class Pending(torch.Tensor):
 
 def _of_memory(name):
     """Return a method that does on the mean what torch's would do without asking the keeper."""
+    @torch_compat.never_compile
     def method(self, *args, **kwargs):
         return self.keeper.touch(getattr(torch.Tensor, name), (self, *args), kwargs)
     return method
@@ -57,6 +59,7 @@ for _name in ("data_ptr", "storage", "numpy", "tolist", "__array__", "__reduce_e
     setattr(Pending, _name, _of_memory(_name))
 
 
+@torch_compat.never_compile
 def _answer(cls, func, types, args=(), kwargs=None):
     return cls.__torch_dispatch__(func, types, args, kwargs)
 

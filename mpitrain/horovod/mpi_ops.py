@@ -15,20 +15,24 @@ from mpitrain.horovod.compression import Compression, TensorCompressor, check_co
 from mpitrain.horovod.negotiation import OPS, Handle, OpRequest
 from mpitrain.horovod.process_sets import ProcessSet
 from mpitrain.horovod.process_sets import global_process_set as WORLD  # the default everywhere
+from mpitrain.utils.torch_compat import never_compile
 
 Average, Sum, Min, Max, Product, Adasum = "Average", "Sum", "Min", "Max", "Product", "Adasum"
 
 
+@never_compile
 def poll(handle: Handle) -> bool:
     """Return whether an operation is done. If not, wait until every rank polls or waits."""
     return handle.negotiator.poll(handle)
 
 
+@never_compile
 def synchronize(handle: Handle) -> Any:
     """Wait for an operation and return its result."""
     return handle.negotiator.wait(handle)
 
 
+@never_compile
 def join(device: int = -1) -> int:
     """Contribute zeros to collectives until all ranks have joined; return the last to join."""
     return WORLD.negotiator.join()
@@ -310,6 +314,7 @@ def _check_rows(kind: str, *tensors: Tensor) -> None:
         raise UsageError(f"{kind}: a tensor without dimensions has no rows; pass x.view(1)")
 
 
+@never_compile
 def _enqueue(
     kind: str,
     name: str | None,
@@ -325,6 +330,7 @@ def _enqueue(
     return negotiator.enqueue(name, Handle(request, detached, negotiator, finish))
 
 
+@never_compile
 def _first(handle: Handle) -> Handle:
     """Make a handle of several results return only the first."""
     finish = handle.finish
@@ -343,6 +349,7 @@ class _Collective(torch.autograd.Function):
         return None, None, *ctx.backward_fn(*(grad.contiguous() for grad in grads))
 
 
+@never_compile
 def _differentiable(
     forward: Callable[..., list[Tensor]],
     backward: Callable[..., list[Tensor]],

@@ -14,6 +14,8 @@ from mpitrain.horovod.compression import Compression, TensorCompressor, check_co
 from mpitrain.horovod.overlap import Overlap, split_buckets
 from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
 from mpitrain.optim.double_reduction import DoubleReduction
+from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
+from mpitrain.utils.torch_compat import never_compile
 from mpitrain.utils.user_code import warn
 
 FUSION_BYTES = 64 << 20  # bytes of gradients per all-reduce that is not overlapped
@@ -162,6 +164,7 @@ class DistributedMixin(torch.optim.Optimizer):
     _reducer: GradientReducer
     backward_passes_per_step: int
 
+    @never_compile
     def synchronize(self) -> None:
         """Reduce the gradients before `step`, for example to clip them."""
         if self._reducer.process_set.size() > 1:
@@ -186,26 +189,29 @@ class DistributedMixin(torch.optim.Optimizer):
         finally:
             self._reducer.skip = False
 
+    @pauses_compiler
     def step(self, closure: Any = None) -> Any:
         """Reduce the gradients, except within `skip_synchronize`, and step.
 
         With a closure they are reduced after each call of it. The optimizer also sees the reduced
         loss, so that a line search decides alike on all ranks; `step` returns this rank's own.
         """
+        local_step = as_called(super().step)
         if self._reducer.skip or self._reducer.process_set.size() == 1:
-            return super().step(closure)
+            return local_step(closure)
         if closure is None:
             self.synchronize()
-            return super().step(None)
+            return local_step(None)
+        evaluate = as_called(closure)
         losses = []
 
         def synchronized() -> Any:
-            loss = closure()
+            loss = evaluate()
             self.synchronize()
             losses.append((loss, self._reducer.reduce_loss(loss)))
             return losses[-1][1]
 
-        result = super().step(synchronized)
+        result = local_step(uncompiled(synchronized))
         if not losses:
             raise UsageError(
                 f"{type(self).__name__}.step has not called its closure, so the "
@@ -220,6 +226,7 @@ class DistributedMixin(torch.optim.Optimizer):
 class AdasumMixin(DistributedMixin):
     """Each rank steps on its own gradients, and Adasum combines the updates."""
 
+    @never_compile
     @torch.no_grad()
     def synchronize(self) -> None:
         """Keep the gradients local, but share an overflow: a GradScaler must skip on all ranks."""
@@ -232,9 +239,10 @@ class AdasumMixin(DistributedMixin):
             for x in gradients:
                 x.mul_(torch.nan)
 
+    @pauses_compiler
     def step(self, closure: Any = None) -> Any:
         """Step and combine the updates, also within `skip_synchronize`."""
-        local_step = super(DistributedMixin, self).step
+        local_step = as_called(super(DistributedMixin, self).step)
         if self._reducer.process_set.size() == 1:
             return local_step(closure)
         params = trainable_params(self.param_groups) if closure else self._prepare_gradients()

@@ -24,6 +24,7 @@ from mpitrain.horovod.buckets import OUTDATED, VALID, BucketQueue, Launched, que
 from mpitrain.horovod.negotiation import Handle, OpRequest, scale
 from mpitrain.horovod.process_sets import ProcessSet
 from mpitrain.utils.gpu_streams import SharedStreams
+from mpitrain.utils.torch_compat import never_compile
 
 BUCKETS = 16  # at least, for a large model: the last one is not overlapped
 MIN_BUCKET_BYTES = 256 << 10
@@ -71,6 +72,7 @@ class Overlap:
         """Hook the parameters that have no hook yet. Local."""
         method = weakref.WeakMethod(self._on_gradient)
 
+        @never_compile
         def hook(param: torch.Tensor) -> None:
             if (on_gradient := method()) is not None:
                 on_gradient(param)

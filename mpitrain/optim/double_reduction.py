@@ -36,6 +36,7 @@ _detectors: "weakref.WeakSet[DoubleReduction]" = weakref.WeakSet()
 @functools.cache
 def track_wrappers() -> None:
     """Take note of every DDP wrapper that is constructed from here on."""
+    torch_compat.skip_function(_on_submodule)  # dynamo fails on a module under construction
     torch.nn.modules.module.register_module_module_registration_hook(_on_submodule)
 
 

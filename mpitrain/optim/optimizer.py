@@ -35,9 +35,10 @@ from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.optimizer_state import compare_state
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.utils.dynamo import as_called, pauses_compiler
 from mpitrain.utils.optimizer_list import SAVE_PER_RANK, has_known_step
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.torch_compat import to_cpu
+from mpitrain.utils.torch_compat import never_compile, to_cpu
 from mpitrain.utils.user_code import warn
 
 _wrappers: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary()  # by id
@@ -139,6 +140,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     # -- a training step -------------------------------------------------------------------------
 
+    @pauses_compiler
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Update the parameters, and return what the wrapped optimizer's `step` returns.
 
@@ -152,6 +154,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             UsageError: The optimizer is closed.
         """
         parts = self._parts
+        if closure is not None:
+            closure = as_called(closure)
         if parts.replica.lazy or not parts.consistency.hyperparameters.follow_groups():
             closure = self._prepare_new_parameters(closure)
             parts = self._parts
@@ -195,6 +199,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if not (parts.autotuner.over or strategy.rounds.local):
             parts.autotuner.step()
 
+    @never_compile
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients as in torch: to None, or to zeros if `set_to_none` is False.
 
@@ -227,6 +232,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self.gradients.syncing = syncing
                 self.gradients.changed()
 
+    @never_compile
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> torch.Tensor:
         """Clip the averaged gradients to `max_norm`, and return their previous `norm_type` norm.
 
@@ -234,6 +240,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         return self._parts.update.clip_grad_norm_(max_norm, norm_type)
 
+    @never_compile
     def synchronize(self, gradients: bool = True) -> None:
         """Wait until all gradients are averaged and all parameters are updated.
 
@@ -641,6 +648,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     # -- status ----------------------------------------------------------------------------------
 
     @property
+    @never_compile
     def stop_requested(self) -> bool:
         """Whether to save and exit: `should_stop` without a collective call of its own.
 

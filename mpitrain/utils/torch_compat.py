@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.utils.private_names import declare, getter, lookup, needs
+from mpitrain.utils.private_names import Function, declare, getter, lookup, needs
 
 # Features that need several names.
 OVERLAP = "reducing gradients during backward"
@@ -153,6 +153,7 @@ def load_functions(module: torch.nn.Module) -> list[Any]:
 # torch.compile
 COMPILING, _FRAMES = "keeping torch.compile out of hooks", "torch._dynamo.eval_frame"
 eval_frame_callback = lookup(COMPILING, "torch._C._dynamo.eval_frame.get_eval_frame_callback")
+set_eval_frame = lookup(COMPILING, "torch._C._dynamo.eval_frame.set_eval_frame")
 # The same as the public function, which takes a second to import dynamo.
 disable_dynamo = lookup("a fast import", "torch._disable_dynamo", torch.compiler.disable)
 
@@ -170,17 +171,49 @@ def skip_code(code: CodeType) -> None:
         dynamo.config.skip_tensor_guards_with_matching_dict_tags = False
 
 
-declare("compiling DDP over the backend", "torch._dynamo.types", "FrameExecStrategy FrameAction")
+SKIPPING, _C_FRAMES = "compiling functions that communicate", "torch._C._dynamo.eval_frame"
 
 
-@needs("compiling DDP over the backend", _FRAMES, "set_code_exec_strategy", default=None)
+@needs(SKIPPING, _C_FRAMES, "set_code_exec_strategy _FrameExecStrategy _FrameAction", default=None)
+def skip_function(function: Callable[..., Any], recursive: bool = True) -> None:
+    """Make dynamo skip `function` and what it calls, except as a part of its caller's trace."""
+    frames: Any = torch._C._dynamo.eval_frame
+    own = frames._FrameAction.SKIP
+    callees = own if recursive else frames._FrameAction.DEFAULT
+    frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(own, callees))
+
+
+def never_compile(function: Function, recursive: bool = True) -> Function:
+    """Mark `function` so that dynamo traces neither it nor what it calls, and return it.
+
+    It acts like `torch.compiler.disable`, but adds no wrapper, and so costs no time in a call.
+    """
+    original = inspect.unwrap(function)  # a decorator's code also serves the user's functions
+    skip_function(original, recursive)
+    for each in function, original:
+        vars(each)["_torchdynamo_disable"] = True  # or a caller's trace would include it
+    return function
+
+
 def skip_methods(*classes: type) -> None:
-    """Make dynamo skip the methods of `classes` and everything that they call."""
-    dynamo = torch._dynamo
-    skip = dynamo.types.FrameExecStrategy(*[dynamo.types.FrameAction.SKIP] * 2)
+    """Apply `skip_function` to the methods of `classes`."""
     for method in (value for cls in classes for value in vars(cls).values()):
         if isinstance(method, FunctionType):
-            dynamo.eval_frame.set_code_exec_strategy(method.__code__, skip)
+            skip_function(method)
+
+
+_AUTOGRAD = "torch._dynamo.compiled_autograd"
+declare("refusing compiled autograd", _AUTOGRAD, "in_compiled_autograd_region")
+
+
+def in_compiled_autograd() -> bool:
+    """Return whether compiled autograd runs this backward. It drops what `queue_callback` gets."""
+    return getattr(sys.modules.get(_AUTOGRAD), "in_compiled_autograd_region", False)
+
+
+def has_optimizer_in_backward(param: torch.Tensor) -> bool:
+    """Return whether torch's `_apply_optimizer_in_backward` was applied to `param`."""
+    return hasattr(param, "_in_backward_optimizers")
 
 
 def is_compiled(module: torch.nn.Module) -> bool:

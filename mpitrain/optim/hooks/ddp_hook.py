@@ -22,10 +22,12 @@ from mpitrain.gradients.arena import Arena, Slot, flat_view
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.utils.gpu_streams import SharedStreams
+from mpitrain.utils.torch_compat import never_compile
 
 CHECKSUM_BITS = 16
 
 
+@never_compile
 def communication_hook(reducer: "BucketReducer", bucket: dist.GradBucket) -> Future[Tensor]:
     reducer.streams.add(bucket.buffer().device)
     with reducer.streams:

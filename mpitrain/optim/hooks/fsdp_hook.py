@@ -30,6 +30,7 @@ from mpitrain.optim.hooks.discarded_gradients import all_cleared
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.utils import torch_compat
 from mpitrain.utils.dtensors import shard_of, sharded_like
+from mpitrain.utils.dynamo import check_not_compiled_autograd
 from mpitrain.utils.gpu_streams import SharedStreams
 from mpitrain.utils.protocols import Work
 from mpitrain.utils.torch_compat import Unit
@@ -115,6 +116,7 @@ class ShardReducer:
     def _begin(self, *_: object) -> None:
         if self._in_backward:
             return
+        check_not_compiled_autograd()
         if change := next(filter(None, (unit.find_change() for unit in self._units)), None):
             raise UsageError(
                 f"{change} after the method was registered: do that first, or close() the state "
@@ -139,6 +141,7 @@ class ShardReducer:
                 return
         self._take(param)
 
+    @torch_compat.never_compile
     @torch.no_grad()
     def _end_stage(self, stage: Any) -> None:
         """The schedule scales a stage's gradients right after this, so they must be in place."""

@@ -14,6 +14,8 @@ from torch import Tensor
 from torch.autograd.graph import Node, get_gradient_edge
 from torch.utils.hooks import RemovableHandle
 
+from mpitrain.utils.torch_compat import never_compile
+
 Key = tuple[str, int]  # (kind, parameter index)
 State = dict[str, dict[str, Tensor]]  # {kind: {"NAME" or ":note:NAME": tensor}}
 Unused = dict[tuple[str, str], dict[int, Tensor]]  # {(kind, note): {parameter index: tensor}}
@@ -113,6 +115,7 @@ class ResidualCarryover:
         param.requires_grad_(requires_grad)
         return node, node.register_prehook(lambda grads: self._add_to_gradient(key, *grads))
 
+    @never_compile
     def _add_to_gradient(self, key: Key, grad: Tensor | None) -> tuple[Tensor] | None:
         done = key in self.added and self._params[key[1]].grad is not None
         if done or key not in self.pending or grad is None or grad.layout is not torch.strided:

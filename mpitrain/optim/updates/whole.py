@@ -4,6 +4,7 @@ import torch
 
 from mpitrain.optim.updates import heap
 from mpitrain.optim.updates.clipping import clip
+from mpitrain.utils.dynamo import as_called, uncompiled
 
 
 class Whole:
@@ -27,13 +28,14 @@ class Whole:
 
     def step(self, closure=None):
         """Update all parameters; return what the wrapped step does. Collective."""
+        step = as_called(self.inner.step)
         if closure is not None:
-            return self.inner.step(lambda: self._evaluate(closure))
+            return step(uncompiled(lambda: self._evaluate(closure)))
         self.gradients.settle()
         if not self._trimmed:
             self._trimmed = True
             heap.trim()  # of the first gradients, which have moved into the arena
-        return self.inner.step()
+        return step()
 
     def _evaluate(self, closure):
         """Return the closure's loss averaged over the ranks, so that all ranks decide alike.

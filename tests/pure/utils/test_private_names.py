@@ -24,6 +24,7 @@ PACKAGE = Path(__file__).resolve().parents[3] / "mpitrain"
 # Read with a default that is right where they are missing, or keys that saved files hold.
 OPTIONAL = {"_backend", "_is_compiling_flag", "_backward_hooks", "_RecordFunction"}
 OPTIONAL |= {"_is_key_in_tls", "_remove_obj_from_tls", "_stash_obj_in_tls"}  # from torch 2.16 on
+OPTIONAL |= {"_in_backward_optimizers", "_torchdynamo_disable"}  # that torch sets on some objects
 OPTIONAL |= {"_extra_state", "_orig_mod", "_optimizer_", "_name_or_path", "_getframe"}
 # Python's own, our own, and keys of files, state dicts and operators that may be absent.
 NOT_OF_A_LIBRARY = """_DummyThread _Py_DumpTraceback _addressof _asdict _at_fork_reinit _config
