@@ -69,6 +69,7 @@ nav:
       - tracing.md
       - choosing.md
       - schedules.md
+      - compile.md
       - large-batches.md
       - compressors.md
       - local-sgd.md

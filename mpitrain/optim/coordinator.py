@@ -28,7 +28,13 @@ from mpitrain.optim.double_reduction import DoubleReduction
 from mpitrain.optim.hooks.discarded_gradients import all_cleared
 from mpitrain.optim.joining import Joining
 from mpitrain.optim.method.strategy import Strategy
-from mpitrain.optim.options import DEFERRED, Options, check_combination, check_storage
+from mpitrain.optim.options import (
+    DEFERRED,
+    Options,
+    check_combination,
+    check_no_optimizer_in_backward,
+    check_storage,
+)
 from mpitrain.optim.step_checks import SameBatchesCheck
 from mpitrain.optim.updates import heap
 from mpitrain.synchronizers.protocol import traits_of
@@ -59,6 +65,7 @@ class ModelTensors:
         if any(is_lazy(p) and id(p) not in in_model for p in self.params):
             raise UsageError("the optimizer has a lazy parameter that is not in the model; add it")
         if size > 1:
+            check_no_optimizer_in_backward(dict(zip(self.names, self.params, strict=True)))
             check_storage({name: data_of(x)[0] for name, x in self.parameters.items()})
             if options["compressor"] is not None:  # raises for a pattern without a match
                 compressors.assign_compressors(options["compressor"], self.shaped(), self.names)

@@ -17,6 +17,7 @@ from mpitrain.synchronizers import gossip
 from mpitrain.synchronizers.replica import check_averageable
 from mpitrain.utils import user_code
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.torch_compat import has_optimizer_in_backward
 
 Options = dict[str, Any]  # by argument name; compressor and synchronizer are objects or None
 DEFERRED = ("priority", "dear")  # the schedules whose update continues after step() returns
@@ -83,6 +84,16 @@ def check_storage(tensors: Mapping[str, torch.Tensor]) -> None:
                 f"parameter {name!r} is a {type(param).__name__} on {param.device} without "
                 "ordinary storage: DistributedOptimizer needs the whole model on every rank. With "
                 "FSDP2 or tensor parallelism, use the torch optimizer without wrapping it"
+            )
+
+
+def check_no_optimizer_in_backward(params: Mapping[str, torch.Tensor]) -> None:
+    """Raise UsageError if torch would update a parameter before its gradient is averaged."""
+    for name, param in params.items():
+        if has_optimizer_in_backward(param):
+            raise UsageError(
+                f"parameter {name!r} is updated during backward by _apply_optimizer_in_backward, "
+                "before mpitrain has averaged its gradient: call optimizer.step() after backward"
             )
 
 

@@ -14,7 +14,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.utils.log import get_logger
-from mpitrain.utils.optimizer_list import state_holders
+from mpitrain.utils.optimizer_list import check_not_zero, state_holders
 from mpitrain.utils.user_code import warn
 
 OUTER_MOMENTUM = 0.75
@@ -29,6 +29,7 @@ _announced: WeakSet[Any] = WeakSet()  # optimizers
 
 
 def check_known(optimizer: Any) -> None:
+    check_not_zero(optimizer)  # the advice below would not help
     for member in state_holders(optimizer):
         if not isinstance(member, (SGD, Adam, AdamW, Muon)):
             raise UsageError(

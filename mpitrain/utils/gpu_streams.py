@@ -54,6 +54,14 @@ class SharedStreams:
         return pairs
 
 
+def is_capturing() -> bool:
+    """Return whether the current CUDA stream is being captured into a graph."""
+    try:
+        return torch.cuda.is_current_stream_capturing()
+    except RuntimeError:  # torch has no CUDA, or the node has no GPU
+        return False
+
+
 def _is_capturing(device: torch.device) -> bool:
     """A CUDA graph, as of a backward under `no_sync`, cannot wait for a stream outside it."""
-    return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+    return device.type == "cuda" and is_capturing()

@@ -4,6 +4,8 @@ import sys
 from collections.abc import Iterable, ValuesView
 from typing import Any
 
+from mpitrain.errors import UsageError
+
 LISTS = list, tuple, dict, ValuesView
 SAVE_PER_RANK = (
     "if the optimizer divides its state among the ranks, pass it to mt.Checkpoints as "
@@ -54,6 +56,21 @@ def is_zero(optimizer: Any) -> bool:
     module = sys.modules.get("torch.distributed.optim")  # slow to import
     is_instance = module is not None and isinstance(optimizer, module.ZeroRedundancyOptimizer)
     return is_instance and hasattr(getattr(optimizer, "optim", None), "param_groups")
+
+
+def check_not_zero(optimizer: Any, replica_size: int = 0) -> None:
+    """Raise UsageError for a ZeroRedundancyOptimizer, unless it spans at most `replica_size` ranks.
+
+    Those are the ranks that average their gradients in every step.
+    """
+    for member in state_holders(optimizer):
+        if not hasattr(member, "consolidate_state_dict"):  # of torch's class, and FairScale's
+            continue
+        if getattr(member, "world_size", 1) > replica_size:
+            raise UsageError(
+                "ZeroRedundancyOptimizer broadcasts parameters in every step, so ranks cannot take "
+                "local steps: use a plain torch optimizer"
+            )
 
 
 def has_known_step(item: Any) -> bool:

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.distributed.optim import ZeroRedundancyOptimizer, _apply_optimizer_in_backward
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim import SGD, AdamW
 from torch.testing import assert_close
@@ -188,6 +188,60 @@ def test_zero_resumes_as_a_plain_optimizer_and_back(comm, shared_path, in_state)
             checkpoints.save(last, model, **parts)
     train(alone := network(), [AdamW(alone.parameters(), 0.01)], range(6), range(comm.size))
     assert_close(weights(model), weights(alone))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("entry", ["loop", "ddp"])
+@pytest.mark.parametrize(
+    "method", ["one_bit_diloco", mt.OneBitDiLoCo(adjust_optimizer=False), mt.LocalSGD(start=5)]
+)
+def test_zero_is_refused_under_local_steps(entry, method):
+    model = network(entry)
+    zero = ZeroRedundancyOptimizer(model.parameters(), AdamW)
+    with pytest.raises(UsageError, match="ZeroRedundancyOptimizer broadcasts parameters"):
+        if entry == "ddp":
+            mt.register_synchronizer(model, zero, method)
+        else:
+            mt.DistributedOptimizer(zero, model, synchronizer=method)
+
+
+def test_zero_takes_a_synchronizer_that_averages_in_every_step(comm):
+    zero = ZeroRedundancyOptimizer((model := network()).parameters(), AdamW, lr=0.01)
+    with mt.DistributedOptimizer(zero, model, synchronizer=mt.LocalSGD(every=1)) as optimizer:
+        train(model, [optimizer], range(2))
+    train(alone := network(), [AdamW(alone.parameters(), 0.01)], range(2), range(comm.size))
+    assert_close(weights(model), weights(alone))
+
+
+@pytest.mark.parametrize("hooked_first", [True, False])
+def test_a_wrapped_optimizer_per_parameter_may_step_in_backward(comm, hooked_first):
+    model, optimizers = network(), {}
+
+    def step(param):
+        optimizers[param].step()
+        optimizers[param].zero_grad()
+
+    for param in model.parameters():
+        if hooked_first:
+            param.register_post_accumulate_grad_hook(step)
+        optimizers[param] = mt.DistributedOptimizer(AdamW([param], 0.01), model)
+        if not hooked_first:
+            param.register_post_accumulate_grad_hook(step)
+    train(model, [], range(3))
+    for optimizer in optimizers.values():
+        optimizer.close()
+    train(alone := network(), [AdamW(alone.parameters(), 0.01)], range(3), range(comm.size))
+    assert_close(weights(model), weights(alone))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_torchs_private_optimizer_in_backward_is_refused():
+    model = network()
+    _apply_optimizer_in_backward(SGD, model.parameters(), {"lr": 0.1})
+    with pytest.raises(UsageError, match="'0.weight' is updated during backward"):
+        mt.DistributedOptimizer(SGD(model.parameters()), model)
+    with pytest.raises(UsageError, match="'0.weight' is updated during backward"):
+        mt.register_compression(DDP(model), "int8")
 
 
 @pytest.mark.parametrize("entry", [FSDP])

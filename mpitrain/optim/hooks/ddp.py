@@ -24,7 +24,7 @@ from mpitrain.gradients.rows import sparse_parameters
 from mpitrain.optim.hooks.ddp_hook import BucketReducer, communication_hook
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.optim.hooks.registered import RegisteredMethod, torch_optimizer
-from mpitrain.optim.options import Options
+from mpitrain.optim.options import Options, check_no_optimizer_in_backward
 from mpitrain.synchronizers.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
 from mpitrain.utils import torch_compat
@@ -177,6 +177,7 @@ class DDPState(RegisteredMethod):
         ddp = _unwrap_ddp(model)
         ignored = ddp.parameters_to_ignore
         params = {name: p for name, p in ddp.module.named_parameters() if name not in ignored}
+        check_no_optimizer_in_backward(params)
         super().__init__(params, optimizer, compressor, synchronizer, scaler)
         self._options["buffers"] = "broadcast" if ddp.broadcast_buffers else "local"
         if self._options["synchronizer"] is not None:
@@ -197,14 +198,23 @@ class DDPState(RegisteredMethod):
         self._ddp = weakref.ref(ddp)
         reducer.strategy, reducer.finish = self._strategy, self._end_backward
         self._attach(ddp.module, reducer)
-        before_gradient = weakref.WeakMethod(self._before_gradient)  # nodes are not collected
-        for param in self._params if self._strategy.keeps_state else ():
-            node = get_gradient_edge(param).node  # DDP keeps it alive
-            handle = node.register_prehook(lambda _: (hook := before_gradient()) and hook())
-            self._cleanup.callback(handle.remove)
+        if self._strategy.keeps_state:
+            self._hook_gradients()
         if isinstance(self._strategy.rounds, LocalRounds):
             self._owns_buffers = ddp.broadcast_buffers
             ddp.broadcast_buffers = False  # or ranks would wait for each other in every forward
+
+    def _hook_gradients(self) -> None:
+        reference = weakref.WeakMethod(self._before_gradient)  # nodes are not collected
+
+        @torch_compat.never_compile
+        def hook(_: object) -> None:
+            if (before_gradient := reference()) is not None:
+                before_gradient()
+
+        for param in self._params:
+            node = get_gradient_edge(param).node  # DDP keeps it alive
+            self._cleanup.callback(node.register_prehook(hook).remove)
 
     def _is_out_of_batches(self) -> bool:
         return torch_compat.is_out_of_batches(self._ddp())

@@ -39,7 +39,8 @@ from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils import torch_compat
 from mpitrain.utils.dtensors import is_dtensor
-from mpitrain.utils.optimizer_list import OptimizerList, members_of, parameters_of
+from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
+from mpitrain.utils.optimizer_list import OptimizerList, check_not_zero, members_of, parameters_of
 from mpitrain.utils.user_code import warn
 
 _states: weakref.WeakSet[RegisteredMethod] = weakref.WeakSet()  # those with step hooks
@@ -237,6 +238,7 @@ class RegisteredMethod:
             self._strategy.drift.sample(optimizer, others=is_ours)
             self._strategy.drift.expect_message(optimizer)
 
+    @pauses_compiler
     def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         # torch.distributed.checkpoint creates optimizer state by a step with lr=0 and no backward.
         has_closure = any(x is not None for x in (*args[1:], *kwargs.values()))
@@ -248,12 +250,14 @@ class RegisteredMethod:
     def _begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         given = kwargs.get("closure")  # Lightning's; a positional one may be something else
         closure = self._strategy.before_step(
-            given, lambda: self._awaits_step and len(args) == 1, first=not self._stepped
+            given and as_called(given),
+            lambda: self._awaits_step and len(args) == 1,
+            first=not self._stepped,
         )
         if isinstance(self._strategy.rounds, LocalRounds):
             closure = self._strategy.rounds.convert_settings(closure)
-        if given is not None:
-            kwargs["closure"] = closure
+        if closure is not given:
+            kwargs["closure"] = uncompiled(closure)
         if not (self._stepping or self._stepped or self._strategy.rounds.local):
             self._strategy.drift.expect_message(self._optimizer)
         self._stepping = True
@@ -274,6 +278,7 @@ class RegisteredMethod:
             for param in toggled:
                 param.requires_grad = False
 
+    @torch_compat.never_compile
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if isinstance(self._strategy.rounds, LocalRounds):
             self._strategy.rounds.restore_settings()
@@ -340,6 +345,7 @@ class RegisteredMethod:
         """
         return self._open().model_average.temporarily()
 
+    @torch_compat.never_compile
     def synchronize(self) -> None:
         """End the round of local steps, so that all ranks have the same model. Collective."""
         with self._between_steps() as strategy:
@@ -516,11 +522,7 @@ def _replaces_step(method: object) -> UsageError:
 
 def _check_optimizer(optimizer: Optimizer, named: Parameters) -> None:
     """Raise UsageError unless `optimizer` can take local steps for exactly these parameters."""
-    if any(hasattr(member, "consolidate_state_dict") for member in members_of(optimizer)):
-        raise UsageError(
-            "ZeroRedundancyOptimizer broadcasts parameters in every step, so ranks cannot take "
-            "local steps: use a plain torch optimizer"
-        )
+    check_not_zero(optimizer)
     stepped = {
         id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad
     }

@@ -23,6 +23,7 @@ from mpitrain.compressors.hierarchical import Hierarchy, node_split, open_hierar
 from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
+from mpitrain.errors import UsageError
 from mpitrain.gradients import left_behind
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.consistency import DriftCheck
@@ -43,8 +44,10 @@ from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.dtensors import sharding_ids
-from mpitrain.utils.gpu_streams import SharedStreams
+from mpitrain.utils.gpu_streams import SharedStreams, is_capturing
+from mpitrain.utils.optimizer_list import check_not_zero
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.torch_compat import never_compile
 from mpitrain.utils.user_code import warn
 
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
@@ -216,6 +219,13 @@ class Strategy:
                 self.rounds = jobs._attach(tools, model, options)
             else:
                 self.rounds = make_rounds(synchronizer, tools)
+                self._check_local_optimizer()
+
+    def _check_local_optimizer(self) -> None:
+        takes_local_steps = self.rounds.local or isinstance(self.rounds, LocalRounds)
+        if takes_local_steps and not self._sends_gradients:
+            replica_size = self.gradient_comm.size if self.between_nodes else 1
+            check_not_zero(self._optimizer, replica_size)
 
     def _average_model(self, params: Sequence[torch.Tensor]) -> int:
         return self.model_average.average(dict(zip(self._names, params, strict=True)))
@@ -252,6 +262,7 @@ class Strategy:
             return
         pipeline, streams = self._pipeline, SharedStreams()
 
+        @never_compile
         def advance(param: Any) -> None:
             streams.add(param.device)
             with streams:  # an exchange may have begun on another one
@@ -335,6 +346,7 @@ class Strategy:
         cannot be seen after the step, in which some optimizers clear all gradients. `first` is
         false if another optimizer of the model has stepped, and may have cleared its own.
         """
+        self._check_not_captured()
         self.model_average.before_step()
         self._idle.restart(stepping=True)
         if not (self.rounds.local or self.rounds.uneven):  # afterwards, updates may be in flight
@@ -351,6 +363,17 @@ class Strategy:
 
         note_discarded()
         return closure and (lambda *args, **kwargs: note_discarded(closure(*args, **kwargs)))
+
+    def _check_not_captured(self) -> None:
+        """The replay of a CUDA graph runs no Python, so it would leave out `step`."""
+        needs_step = self.keeps_state or not isinstance(self.rounds, EveryStep)
+        if needs_step and is_capturing():
+            raise UsageError(
+                "optimizer.step() within the capture of a CUDA graph: a replay would skip the "
+                "synchronizer's exchange and the update of residuals. Step outside the graph, and "
+                "capture the model with torch.cuda.make_graphed_callables, or use "
+                "torch.compile(mode='reduce-overhead')"
+            )
 
     def update(self, step: Callable[[Any], Any], closure: Any, amp: dict[str, Any]) -> Any:
         """Return step(closure). `amp` holds the attributes that a GradScaler sets."""
