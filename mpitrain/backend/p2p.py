@@ -5,6 +5,7 @@ import math
 import sys
 import time
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 from mpi4py import MPI
@@ -13,7 +14,7 @@ from torch import Tensor
 from mpitrain.backend.host_staging import receive_buffer, to_host
 from mpitrain.backend.work import AsyncWork, Finish
 from mpitrain.comm.communicator import Communicator
-from mpitrain.errors import Broken, Error, UsageError
+from mpitrain.errors import Broken, Error, Timeout, UsageError
 from mpitrain.executors.engine.lane import Lane, Operation, Work
 from mpitrain.executors.runners.spans import check_one, span_of
 from mpitrain.utils import run_clock
@@ -231,7 +232,16 @@ class AnySourceWork(AsyncWork):
         if len(tensors) != 1:
             raise UsageError(f"recv from any rank: give one tensor, not {len(tensors)}")
         self._receive = messages.recv_any(tensors[0], tag)
+        self._engine = messages.engine
         super().__init__([self._receive], list(tensors), None, seconds)
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        """After a timeout, the receive is still pending and may be awaited again."""
+        seconds = timeout.total_seconds() if timeout else self._seconds or self._engine.timeout
+        self._engine.wait_at_most(self._receive, seconds)
+        if not self._receive.ended:
+            raise Timeout(f"recv from any rank: no message has arrived in {seconds:g} s")
+        return super().wait(timeout)
 
     def source_rank(self) -> int:
         self.wait()

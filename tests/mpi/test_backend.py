@@ -13,6 +13,7 @@ from torch.distributed import ReduceOp
 
 from mpitrain import backend
 from mpitrain.comm import rendezvous
+from mpitrain.errors import Timeout
 
 pytestmark = pytest.mark.mpi
 DTYPES = [
@@ -272,6 +273,15 @@ def test_a_receive_from_any_rank_needs_no_polling(rank, size):
     dist.isend(torch.full((1 << 18,), rank + 1.0), (rank + 1) % size).wait(timedelta(seconds=20))
     assert receive._source_rank() == (rank - 1) % size
     assert not x[:, 0].any() and x[:, 1].eq((rank - 1) % size + 1).all()
+
+
+def test_a_receive_from_any_rank_outlives_a_timeout(rank, size):
+    receive = dist.irecv(x := torch.zeros(1))
+    with pytest.raises(Timeout, match="recv from any rank"):
+        receive.wait(timedelta(milliseconds=20))
+    dist.barrier()
+    dist.send(torch.ones(1), (rank + 1) % size)
+    assert receive.wait() and x.item() == 1
 
 
 @pytest.mark.odd_ranks

@@ -174,6 +174,16 @@ class Engine:
         if trace.on:
             traced.waited(work, begun, monotonic())
 
+    def wait_at_most(self, work, seconds):
+        """Like `wait`, but after `seconds` it returns, and leaves `work` pending."""
+        deadline = run_clock.now() + seconds
+        with self._lock, self.seat.waiting(work):
+            while not work.ended and run_clock.now() < deadline:
+                if self.seat.driver is None and not self.seat.urgent:
+                    self._drive_until(work, deadline)
+                else:
+                    self.seat.claim()
+
     def poll(self):
         """Advance once without waiting, unless another thread drives already."""
         with self._lock:
