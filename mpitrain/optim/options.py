@@ -14,7 +14,6 @@ from mpitrain.errors import UsageError
 from mpitrain.executors.runners.storage import has_storage
 from mpitrain.gradients import schedule as schedules
 from mpitrain.synchronizers import gossip
-from mpitrain.synchronizers.replica import check_averageable
 from mpitrain.utils import user_code
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import has_optimizer_in_backward
@@ -107,8 +106,6 @@ def check_combination(options: Options, optimizer: torch.optim.Optimizer) -> Non
             "leave out schedule"
         )
     traits = synchronizers.traits_of(synchronizer)
-    if synchronizer is not None and not traits.sends_gradients:
-        check_averageable(x for group in optimizer.param_groups for x in group["params"])
     traits.check_optimizer(optimizer)
     momentum = max((group.get("momentum") or 0 for group in optimizer.param_groups), default=0)
     sends_deltas = synchronizer is not None and not traits.sends_gradients

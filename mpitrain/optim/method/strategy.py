@@ -41,6 +41,7 @@ from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.synchronizers.replica import check_averageable
 from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.dtensors import sharding_ids
@@ -219,13 +220,15 @@ class Strategy:
                 self.rounds = jobs._attach(tools, model, options)
             else:
                 self.rounds = make_rounds(synchronizer, tools)
-                self._check_local_optimizer()
+                self._check_local_steps()
 
-    def _check_local_optimizer(self) -> None:
+    def _check_local_steps(self) -> None:
+        """Only the rounds tell whether there are any: `LocalSGD` on one rank takes none."""
         takes_local_steps = self.rounds.local or isinstance(self.rounds, LocalRounds)
         if takes_local_steps and not self._sends_gradients:
             replica_size = self.gradient_comm.size if self.between_nodes else 1
             check_not_zero(self._optimizer, replica_size)
+            check_averageable(self._dtensors or self._params)
 
     def _average_model(self, params: Sequence[torch.Tensor]) -> int:
         return self.model_average.average(dict(zip(self._names, params, strict=True)))
