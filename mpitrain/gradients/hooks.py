@@ -125,13 +125,12 @@ class Hooks:
 
     def _end_with(self, node):
         """End the pass with the backward that `node` belongs to; None: with this one."""
-        @never_compile
         def reached(grads):
             handle.remove()
             self._end_with(None)
         after = [other for other, _ in getattr(node, "next_functions", ()) if other is not None]
         if after:
-            handle = after[0].register_prehook(reached)
+            handle = after[0].register_prehook(never_compile(reached))
         else:
             queue_callback(self._gradients.end)
 

@@ -41,7 +41,7 @@ from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import data_of
-from mpitrain.utils.torch_compat import disable_dynamo
+from mpitrain.utils.torch_compat import disable_dynamo, never_compile
 
 
 class ModelTensors:
@@ -187,7 +187,7 @@ class Coordinator:
                 if gradients.settled and not gradients.open and all_cleared(gradients.params):
                     parts.strategy.zero_grad()
 
-        wrapped = unserializable_hook(disable_dynamo(hook))
+        wrapped = unserializable_hook(never_compile(hook))
         for param in (param for param in self.gradients.params if param.requires_grad):
             self._cleanup.callback(param.register_hook(wrapped).remove)
 

@@ -11,7 +11,7 @@ from mpitrain.data import checks
 from mpitrain.errors import ResultWarning
 from mpitrain.executors.engine.control import FINGERPRINTS
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.torch_compat import disable_dynamo
+from mpitrain.utils.torch_compat import never_compile
 from mpitrain.utils.user_code import warn
 
 STEP = 12  # whose gradients are compared; earlier ones may be a warm-up on a fixed batch
@@ -34,7 +34,7 @@ class SameBatchesCheck:
             if param.requires_grad and param.is_floating_point() and comm.size > 1
         ]
 
-    @disable_dynamo
+    @never_compile
     def _record(self, index: int, param: Tensor) -> None:
         grad = param.grad
         if self._steps == STEP - 1 and type(grad) is Tensor and grad.layout is torch.strided:
@@ -83,7 +83,7 @@ class IdleOptimizerCheck:
         """Call it before and after each step. LBFGS runs many passes within one."""
         self._stepping, self._passes, self._samples = stepping, 0, []
 
-    @disable_dynamo
+    @never_compile
     def _count(self, param: Tensor) -> None:
         self._passes += 1
         if self._stepping or self._warned or self._passes == 1 or self._passes.bit_count() != 1:

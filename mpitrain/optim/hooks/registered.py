@@ -163,7 +163,7 @@ class RegisteredMethod:
 
     # -- a training step -------------------------------------------------------------------------
 
-    @torch_compat.disable_dynamo
+    @torch_compat.never_compile
     def _before_gradient(self) -> None:
         """Drop the residuals of a backward whose gradients the program cleared without a step."""
         if self._awaits_step:

@@ -6,7 +6,7 @@ from torch import Tensor
 
 from mpitrain.errors import ResultWarning
 from mpitrain.utils.dtensors import is_dtensor, shard_of
-from mpitrain.utils.torch_compat import disable_dynamo
+from mpitrain.utils.torch_compat import never_compile
 from mpitrain.utils.user_code import warn
 
 WITHIN_ROUND = (
@@ -44,7 +44,7 @@ class SaveChecks:
         sample = {*trained[:: len(trained) // 3 + 1], *trained[-1:]}
         self._handles = [x.register_post_accumulate_grad_hook(self.note_backward) for x in sample]
 
-    @disable_dynamo
+    @never_compile
     def note_backward(self, _: object = None, held_back: bool = False) -> None:
         """`held_back`: the gradients are not yet in `param.grad`."""
         _awaiting_step.add(id(self))
