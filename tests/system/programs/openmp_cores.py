@@ -13,4 +13,5 @@ before = os.sched_getaffinity(0)
 comm = mt.init()
 masks = comm.all_gather_object((before, os.sched_getaffinity(0)))
 if comm.rank == 0:
-    print("shared:", *(bool(a & b) for a, b in zip(*masks, strict=True)))
+    shared = [bool(a & b) for a, b in zip(*masks, strict=True)]
+    print("shared: {} {}".format(*shared))  # one write, or mpiexec may put its tag in between
