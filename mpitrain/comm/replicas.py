@@ -95,9 +95,7 @@ def broadcast_tree(tree, comm, root=0):
     tensors, places = [], {}  # by id: what is one tensor stays one
 
     def strip(value):
-        if subclasses.is_opaque(value):
-            return value.detach().cpu()  # it is pickled
-        if subclasses.is_wrapper(value):
+        if subclasses.is_wrapper(value) and not subclasses.is_opaque(value):
             inner, context = subclasses.flatten(value)
             return _Wrapper(type(value), strip(inner), context, subclasses.meta_like(value))
         if torch.is_tensor(value):
@@ -190,7 +188,7 @@ def for_each_large(
     for tensor in tensors:
         if tensor.nbytes >= IN_PLACE_BYTES:  # not by strides, in which ranks may differ
             memory = flatten.memory_of(tensor)
-            collective(values := memory.contiguous())
+            collective(values := subclasses.plain_values(memory).contiguous())
             memory.copy_(values)
     return [tensor for tensor in tensors if tensor.nbytes < IN_PLACE_BYTES]
 
@@ -212,7 +210,7 @@ def average_parameters(model: torch.nn.Module, comm: Comm | None = None) -> None
         raise UsageError(f"model={model!r:.60}: give a torch.nn.Module")
     tensors, comm = dict([*model.named_parameters(), *model.named_buffers()]), comm or current()
     quantized = {name: x for name, x in tensors.items() if subclasses.is_quantized(x)}
-    digests = {name: digest(x) for name, x in quantized.items() if not subclasses.is_opaque(x)}
+    digests = {name: digest(x) for name, x in quantized.items() if not holds_floats(x)}
     if found := differing(digests, comm):
         raise UsageError(f"{found[0]!r} differs between ranks, and its quantized codes have no "
                          "mean: average the model before you quantize it")

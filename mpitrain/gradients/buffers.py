@@ -12,7 +12,7 @@ import torch
 from mpitrain.utils import flatten, torch_compat
 from mpitrain.utils.dtensors import by_sharding, shard_of, sharding_ids
 from mpitrain.utils.protocols import Channel, Work
-from mpitrain.utils.subclasses import data_of, is_quantized
+from mpitrain.utils.subclasses import data_of, has_only_codes
 
 
 class Buffers:
@@ -90,4 +90,4 @@ class Buffers:
 
 
 def _has_mean(buffer: torch.Tensor) -> bool:
-    return buffer.is_floating_point() and not is_quantized(buffer)
+    return buffer.is_floating_point() and not has_only_codes(buffer)

@@ -30,7 +30,7 @@ from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.optimizer_list import is_zero
-from mpitrain.utils.subclasses import is_quantized, values_of
+from mpitrain.utils.subclasses import has_only_codes, is_wrapper, values_of
 
 RATES = "lr", "initial_lr"  # options that each job sets itself
 
@@ -58,10 +58,10 @@ class Learner:
                     f"{name!r} is lazy or sparse, but a SharedRun needs dense tensors: run a "
                     "forward pass first, or register it with persistent=False"
                 )
-            if is_quantized(tensor):
+            if has_only_codes(tensor) or (tensor.requires_grad and is_wrapper(values_of(tensor))):
                 raise UsageError(
                     f"{name!r} is a {type(tensor).__name__}, but a SharedRun needs plain tensors: "
-                    "leave quantized weights out of the model that you pass"
+                    "leave it out of the model that you pass"
                 )
         self.layout = _layout(named)
         stepped = {name for group in names.group_names(self._optimizer, model) for name in group}

@@ -21,7 +21,7 @@ from mpitrain.utils.optimizer_list import (
     state_holders,
 )
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.subclasses import data_of, is_quantized
+from mpitrain.utils.subclasses import data_of, has_only_codes
 from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
 
@@ -68,7 +68,7 @@ def _layout(state: dict[Any, Any]) -> list[tuple[str, str]]:
 
 def _has_mean(value: object) -> bool:
     """Floats of one byte are codes, too."""
-    if not isinstance(value, torch.Tensor) or is_quantized(value) or value.itemsize == 1:
+    if not isinstance(value, torch.Tensor) or has_only_codes(value) or value.itemsize == 1:
         return False
     return value.is_floating_point() or value.is_complex()
 

@@ -24,7 +24,7 @@ from mpitrain.gradients.arena import Arena, Part, nbytes_of
 from mpitrain.synchronizers.compressed import CompressedTransport
 from mpitrain.utils.dtensors import by_sharding, shard_of
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.subclasses import address_of, is_quantized
+from mpitrain.utils.subclasses import address_of, has_only_codes
 
 PART_BYTES = 25 << 20  # the most that is sent at once
 CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
@@ -179,13 +179,13 @@ class Replica:
 
 
 def check_averageable(params: Iterable[torch.Tensor]) -> None:
-    """Raise UsageError for a trained parameter whose elements are in no plain tensor."""
+    """Raise UsageError for a trained parameter that is stored as quantized codes."""
     for param in params:
-        if param.requires_grad and is_quantized(shard := shard_of(param)):
+        if param.requires_grad and has_only_codes(shard := shard_of(param)):
             raise UsageError(
                 f"a trained parameter of shape {tuple(param.shape)} is a {type(shard).__name__}, "
-                "which wraps no single tensor of its values, and a synchronizer cannot average "
-                "quantized codes: freeze it and train adapters, or use compressor='int8' instead"
+                "and a synchronizer cannot average quantized codes: freeze it and train adapters, "
+                "or use compressor='int8' instead"
             )
 
 

@@ -4,7 +4,14 @@ from zlib import crc32
 
 import torch
 
-from mpitrain.utils.subclasses import data_of, is_opaque, is_wrapper, values_of
+from mpitrain.utils.subclasses import (
+    data_of,
+    has_only_codes,
+    is_quantized,
+    is_wrapper,
+    plain_values,
+    values_of,
+)
 
 COLUMNS = 251  # a prime, so that permuted rows of a matrix change the sums
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
@@ -12,10 +19,10 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 def digest(tensor: torch.Tensor) -> int:
     """Return a checksum of the shape and bits. It reads the tensor once, on its own device."""
-    if is_wrapper(tensor) and not is_opaque(tensor):
+    if is_quantized(tensor):
         first, *others = map(digest, data_of(tensor))
         return crc32(repr(others).encode(), first) if others else first
-    flat = tensor.detach().contiguous().as_strided((tensor.numel(),), (1,))
+    flat = plain_values(tensor).detach().contiguous().as_strided((tensor.numel(),), (1,))
     bits = flat.view(_INTEGERS.get(flat.element_size(), torch.int64))
     rest = bits.numel() % COLUMNS
     sums = bits[rest:].view(-1, COLUMNS).sum(0, dtype=bits.dtype)  # they wrap around
@@ -25,7 +32,7 @@ def digest(tensor: torch.Tensor) -> int:
 
 def sketch(flat: torch.Tensor) -> torch.Tensor:
     """Return a few hundred sums that, unlike a digest, are close if the 1-D tensors are."""
-    flat = values_of(flat)
+    flat = plain_values(flat)
     if flat.numel() <= 4 * COLUMNS:
         return flat.clone()
     return torch.cat([flat.unfold(0, COLUMNS, COLUMNS).sum(0), flat[-COLUMNS:]])
@@ -47,8 +54,10 @@ def has_mean(tensor: torch.Tensor) -> bool:
 
 
 def holds_floats(tensor: torch.Tensor) -> bool:
-    """Return whether the `values_of` a tensor of any subclass are floats in memory."""
+    """Return whether a tensor of any subclass has floats that can be averaged."""
     tensor = values_of(tensor)
+    if is_wrapper(tensor):  # a frozen one may implement only the operators of a forward pass
+        return tensor.requires_grad and not has_only_codes(tensor)
     dispatches = type(tensor.data).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
     if dispatches or torch.nn.parameter.is_lazy(tensor):
         return False

@@ -40,9 +40,8 @@ def empty_like(param: Any, dtype: torch.dtype, device: torch.device | None = Non
     from torch.distributed.tensor import DTensor
 
     device = device or param.device
-    if is_wrapper(
-        local := held_by(param)
-    ):  # empty_like would keep its class, or not be implemented
+    local = held_by(param)
+    if is_wrapper(local):  # empty_like would keep its class, or not be implemented
         layout = {"shape": param.shape, "stride": param.stride()}
         param = DTensor.from_local(meta_like(local), param.device_mesh, param.placements, **layout)
     return torch.empty_like(param, dtype=dtype, device=device, requires_grad=False)

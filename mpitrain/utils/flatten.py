@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-from mpitrain.utils.subclasses import values_of
+from mpitrain.utils.subclasses import plain_values, values_of
 
 FUSED_BYTES = 32 << 20  # per flat tensor, which limits the extra memory
 NORM_CHUNK = 1 << 16  # elements whose squares are summed in float32, 20 times as fast as float64
@@ -31,7 +31,7 @@ def buckets(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
 
 def join(tensors: Iterable[Tensor]) -> Tensor:
     """Concatenate tensors of one dtype and device into a flat one."""
-    return torch.cat([memory_of(tensor).reshape(-1) for tensor in tensors])
+    return torch.cat([plain_values(memory_of(tensor)).reshape(-1) for tensor in tensors])
 
 
 def split(flat: Tensor, tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:

@@ -5,8 +5,8 @@ names its inner tensors in `__tensor_flatten__`, as `torch.compile` requires. Th
 
     kind        inner tensors                       example             its data
     forwarding  one, of the same shape and dtype    float8 all-gather   that tensor
-    quantized   any others: codes, scales, tables   NF4, 8-bit moments  all of them; has no mean
-    opaque      no `__tensor_flatten__`                                 unknown
+    quantized   any others: codes, scales, tables   NF4, 8-bit moments  all of them
+    opaque      no `__tensor_flatten__`             a logging tensor    its values, by `copy_`
 
 An inner tensor that `detach()` drops is a cache, such as a precomputed scale: no state dict has it.
 DTensors do not count as wrappers here; see `dtensors`.
@@ -18,6 +18,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
+
+from mpitrain.errors import UsageError
 
 _PLAIN = Tensor, torch.nn.Parameter
 
@@ -78,12 +80,36 @@ def values_of(value: Any) -> Any:
 
 
 def is_quantized(value: object) -> bool:
-    """Return whether no plain tensor holds the elements of `value`. An opaque wrapper counts."""
-    return is_wrapper(values_of(value))
+    """Return whether `value` names inner tensors other than a single one with its elements."""
+    value = values_of(value)
+    return is_wrapper(value) and hasattr(value, "__tensor_flatten__")
 
 
 def is_opaque(value: object) -> bool:
-    return any(map(is_wrapper, data_of(value)))
+    return is_wrapper(values_of(value)) and not is_quantized(value)
+
+
+def has_only_codes(value: Any) -> bool:
+    """Return whether no inner tensor has the shape and dtype of `value`, so none holds a mean."""
+    if not is_quantized(value):
+        return False
+    return all((x.shape, x.dtype) != (value.shape, value.dtype) for x in data_of(value))
+
+
+def plain_values(tensor: Tensor) -> Tensor:
+    """Return the elements in a tensor with memory. It is a copy if `values_of` finds none."""
+    tensor = values_of(tensor)
+    if not is_wrapper(tensor):
+        return tensor
+    copy = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
+    try:
+        copy.copy_(tensor.detach())
+    except (RuntimeError, TypeError) as error:
+        raise UsageError(
+            f"the values of a {type(tensor).__name__} cannot be read ({error}): give this tensor "
+            "subclass __tensor_flatten__ and __tensor_unflatten__, or a copy_ to plain tensors"
+        ) from error
+    return copy
 
 
 def data_of(value: Any) -> list[Any]:
@@ -103,7 +129,7 @@ def address_of(tensor: Tensor) -> Hashable:
 
 def meta_like(tensor: Tensor) -> Tensor:
     """Return a plain meta tensor with the shape, dtype and memory format of `tensor`."""
-    if is_quantized(tensor):  # it may implement only a few operators
+    if is_wrapper(values_of(tensor)):  # it may implement only a few operators
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
     return torch.empty_like(values_of(tensor), device="meta")
 

@@ -21,6 +21,7 @@ from patience import until
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector
+from wrappers import Opaque, WithStatistic
 
 import mpitrain as mt
 from mpitrain import compressors
@@ -569,6 +570,24 @@ def test_freezing_between_ddp_and_the_registration_is_named(gloo, frozen_for_ddp
     mt.register_synchronizer(model, optimizer, "local_sgd")
     with pytest.raises(UsageError, match="frozen or unfrozen"):
         train(model, optimizer, range(1))
+
+
+@pytest.mark.parametrize("wrap", [Opaque, WithStatistic])
+def test_wrappers_of_full_values_take_local_steps_like_plain_weights(gloo, wrap):
+    def evaluated_and_final(net):
+        model, optimizer = make(None, net)
+        state = mt.register_synchronizer(model, optimizer, mt.LocalSGD(every=3))
+        train(model, optimizer, range(5))
+        with state.averaged_model():
+            evaluated = [param + 0 for param in model.parameters()]
+        state.synchronize()
+        return evaluated, [param + 0 for param in model.parameters()]
+
+    wrapped = network()
+    for layer in wrapped[::2]:
+        layer.weight = nn.Parameter(wrap(layer.weight.detach()))
+    expected = evaluated_and_final(network())
+    torch.testing.assert_close(evaluated_and_final(wrapped), expected, **CLOSE)
 
 
 def test_two_models_may_share_an_optimizer(gloo):

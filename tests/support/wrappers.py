@@ -34,6 +34,24 @@ class Forwarding(Opaque):
         return Forwarding(tensors["inner"])
 
 
+class WithStatistic(Opaque):
+    """It holds its values at full precision, beside another tensor."""
+
+    def __init__(self, inner):
+        self.inner, self.largest = inner, torch.ones(())
+
+    def __tensor_flatten__(self):
+        return ["inner", "largest"], None
+
+
+class Unreadable(Opaque):
+    @classmethod
+    def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
+        if func is aten.copy_.default:
+            raise NotImplementedError(func)
+        return super().__torch_dispatch__(func, types, args, kwargs)
+
+
 class Quantized(torch.Tensor):
     """It holds int8 codes and one scale, and can be written only by a copy of its own kind."""
 

@@ -24,7 +24,7 @@ from mpitrain.errors import Disagreement, SaveFailed
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import shard_position
 from mpitrain.utils.log import log_result
-from mpitrain.utils.subclasses import data_of, is_wrapper
+from mpitrain.utils.subclasses import data_of, is_quantized, plain_values
 
 WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
 RUNS, RUN_LENGTH = 64, 16  # the sample of a tensor: evenly spaced runs of so many elements
@@ -148,11 +148,11 @@ def _compare(comm: Any, values: Mapping[Any, Any]) -> list[Any]:
 
 
 def checksum(value: Any) -> int:
-    if is_wrapper(value):
+    if is_quantized(value):
         return digest(value)
     if not isinstance(value, torch.Tensor):
         return zlib.crc32(per_rank.Row(value, "/model").digest)
-    data = bytes_of(value, 0, value.nbytes) if value.nbytes else b""
+    data = bytes_of(plain_values(value), 0, value.nbytes) if value.nbytes else b""
     return hash((*value.shape, *bulk.sums(data, BLOCK)))
 
 
@@ -163,7 +163,7 @@ def _sample(values: list[Any], weights: set[int], whole: set[int]) -> int:
     weights: The ids of the model's tensors. Of its matrices, such as embeddings, every row counts.
     whole: The ids of the tensors of which every element counts.
     """
-    values = [x for value in values for x in data_of(value) if not is_wrapper(x)]
+    values = [plain_values(x) for value in values for x in data_of(value)]
     tensors = [value for value in values if isinstance(value, torch.Tensor)]
     others = [value for value in values if not isinstance(value, torch.Tensor)]
     small = sum(tensor.nbytes for tensor in tensors) <= WHOLE_BYTES

@@ -16,7 +16,7 @@ from torch import Tensor
 from mpitrain.checkpoint.writing.collective import pieces
 from mpitrain.errors import UsageError
 from mpitrain.utils.dtensors import empty_like, is_dtensor, shard_of
-from mpitrain.utils.subclasses import data_of, is_opaque, is_quantized, is_wrapper
+from mpitrain.utils.subclasses import data_of, is_opaque, is_wrapper
 
 READ_BYTES = 1 << 23  # the buffer for a shard that is not contiguous in the file or in host memory
 SCALAR_SLOTS = ("step", "mu_product", "eta", "mu")  # plain tensors in torch's optimizers
@@ -185,7 +185,7 @@ def empty_slot(param: Any, slot: str, saved: Tensor, current: object) -> Tensor 
     """
     if not is_dtensor(param) or (not saved.ndim and (param.ndim or slot in SCALAR_SLOTS)):
         return None
-    is_plain = is_dtensor(current) and not is_quantized(shard_of(current))
+    is_plain = is_dtensor(current) and not is_wrapper(shard_of(current))
     if isinstance(current, Tensor) and is_plain and current.shape == saved.shape:
         return current.to(saved.dtype)  # reused, or the state would be in memory twice
     if saved.shape == param.shape:

@@ -198,7 +198,7 @@ def _shared_entry(path, tensor):
     if not dtensors.is_dtensor(tensor):
         return entry_of(path, tensor)
     local = dtensors.local_tensor(tensor)
-    if is_wrapper(local):  # `quantized_shards` replaces this entry
+    if is_wrapper(local):  # if it is quantized, `quantized_shards` replaces this entry
         dtype, itemsize = dtype_name(tensor, path)
         return Entry(path, dtype, tuple(tensor.shape), itemsize, "shards")
     entry = entry_of(path, local)

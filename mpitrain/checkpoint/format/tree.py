@@ -19,7 +19,7 @@ from mpitrain.checkpoint.format import classes, wrappers
 from mpitrain.checkpoint.format.dtypes import DTYPES
 from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.errors import Damaged, UsageError
-from mpitrain.utils.subclasses import is_wrapper, values_of
+from mpitrain.utils.subclasses import is_opaque, is_quantized, plain_values, values_of
 from mpitrain.utils.torch_compat import module_metadata
 from mpitrain.utils.user_code import warn
 
@@ -74,7 +74,7 @@ def _encode_items(items, path, tensors):
 
 
 def _encode_wrapper(value, path, tensors):
-    facts, inner, context = wrappers.describe(value, path)
+    facts, inner, context = wrappers.describe(value)
     document = encode(facts, path, tensors)
     document["inner"] = {name: encode(x, f"{path}/{quoted(name)}", tensors)
                          for name, x in inner.items()}
@@ -91,8 +91,10 @@ def _encode_wrapper(value, path, tensors):
 
 def _encode_object(value, path, tensors):
     value = values_of(value)
-    if is_wrapper(value):
+    if is_quantized(value):
         return _encode_wrapper(value, path, tensors)
+    if is_opaque(value):
+        value = plain_values(value).cpu()
     if type(value) is torch.nn.Parameter and not path.startswith(("/model/", "/optimizer/")):
         return {"$parameter": [tensors.add(value, path), value.requires_grad]}
     if isinstance(value, torch.Tensor):

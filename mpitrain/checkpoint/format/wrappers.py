@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from mpitrain.checkpoint.format import classes
-from mpitrain.errors import Mismatch, UsageError
+from mpitrain.errors import Mismatch
 from mpitrain.utils import subclasses
 
 TAG = "$wrapper"
@@ -42,14 +42,9 @@ class Unbuilt:
         return subclasses.unflatten(type(current), inner, context, current)
 
 
-def describe(wrapper: Tensor, path: str) -> tuple[dict[str, Any], dict[str, Tensor], Any]:
+def describe(wrapper: Tensor) -> tuple[dict[str, Any], dict[str, Tensor], Any]:
     """Return the plain facts, the inner tensors and the context of a quantized tensor."""
     inner, context = subclasses.flatten(wrapper)
-    if not inner:
-        raise UsageError(
-            f"{path} is a {type(wrapper).__name__}, a tensor subclass that does not say where its "
-            "data is: give it __tensor_flatten__ and __tensor_unflatten__, or use torch.save"
-        )
     facts = {
         "class": classes.name_of(type(wrapper)),
         "dtype": wrapper.dtype,
@@ -90,7 +85,7 @@ def match(document: Any, tensor: Tensor, name: str) -> list[tuple[Tensor, str]]:
     """Return each plain tensor in `tensor` with its dataset. Raises Mismatch for another class."""
     tensor = subclasses.values_of(tensor)
     old = document[TAG]["class"] if is_saved(document) else "plain tensor"
-    new = classes.name_of(type(tensor)) if subclasses.is_wrapper(tensor) else "plain tensor"
+    new = classes.name_of(type(tensor)) if subclasses.is_quantized(tensor) else "plain tensor"
     if old.rpartition(".")[2] != new.rpartition(".")[2]:  # libraries move their classes
         raise Mismatch(f"{name!r} is a {old} in the checkpoint and a {new} in the model")
     if not is_saved(document):

@@ -28,7 +28,7 @@ from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
 from mpitrain.utils.optimizer_list import OptimizerList, has_known_step, state_holders
-from mpitrain.utils.subclasses import drop_caches, is_quantized
+from mpitrain.utils.subclasses import drop_caches, is_wrapper
 from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX, count_hooks
 from mpitrain.utils.user_code import warn
 
@@ -111,7 +111,7 @@ class FSDPState(RegisteredMethod):
         """FSDP2 may move a shard to pad it, and the program may freeze a parameter."""
         for name, param in self._dtensors.items():
             shard = shard_of(param)
-            if not is_quantized(shard) and shard.data_ptr() != self._shards[name].data_ptr():
+            if not is_wrapper(shard) and shard.data_ptr() != self._shards[name].data_ptr():
                 self._shards[name].data = shard
             self._shards[name].requires_grad = param.requires_grad
 

@@ -8,7 +8,7 @@ import torch
 from checkpoint_ranks import together
 from torch import nn
 from torch.testing import assert_close
-from wrappers import Forwarding, Opaque, Quantized, QuantizedMomentum
+from wrappers import Forwarding, Opaque, Quantized, QuantizedMomentum, Unreadable
 
 import mpitrain as mt
 from mpitrain.checkpoint.reading import convert
@@ -69,12 +69,26 @@ def test_forwarding_parameters_train_like_plain_ones(method):
     assert_equal(run(2, lambda comm: program(comm, Forwarding)), expected)
 
 
-def test_forwarding_parameters_are_saved_as_plain_ones_and_not_as_tied(tmp_path):
-    path = mt.Checkpoints(tmp_path).save(1, model=network(Forwarding))
+@pytest.mark.parametrize("wrap", [Forwarding, Opaque])
+def test_wrapped_values_are_saved_as_plain_ones_and_not_as_tied(tmp_path, caplog, wrap):
+    path = mt.Checkpoints(tmp_path).save(1, model=network(wrap))
     assert open_index(path).format_version < 5
-    for loaded in network(seed=1), network(Forwarding, seed=1):
+    for loaded in network(seed=1), network(wrap, seed=1):
         mt.Checkpoints(tmp_path).load(model=loaded)
         assert_equal(values(loaded), values(network()))
+    assert "load_state_dict" not in caplog.text
+
+
+def test_a_shared_run_refuses_quantized_weights(tmp_path):
+    def program(comm):
+        net, shared = with_frozen_base(), mt.SharedRun(tmp_path, samples=8)
+        inner, method = torch.optim.SGD(net[2].parameters()), mt.LocalSGD(every=2, between=shared)
+        with pytest.raises(UsageError, match="'0.weight' is a Quantized, but a SharedRun"):
+            optimizer = mt.DistributedOptimizer(inner, net, comm, synchronizer=method)
+            with shared.join(mt.Sampler(8, 2, comm=comm)):
+                train(net, optimizer, X[0, :1])
+
+    run(1, program)
 
 
 def test_trained_quantized_parameters_are_refused_before_a_warm_up():
@@ -161,7 +175,7 @@ def test_an_export_has_the_codes_and_scales(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "wrap", [Opaque, lambda x: Quantized.of(x, context=object())], ids=["opaque", "context"]
+    "wrap", [Unreadable, lambda x: Quantized.of(x, context=object())], ids=["opaque", "context"]
 )
 def test_state_that_a_load_could_not_restore_is_refused_by_the_first_step(tmp_path, wrap):
     net = network()
