@@ -345,6 +345,7 @@ def a_finished_run_takes_no_further_step():
     final, again = trained(make("finished", **options), **DILOCO), make("finished", **options)
     assert train(again, **DILOCO).metrics["sent_bytes"] == 0
     assert torch.equal(flat(again.model), final) and again.state.global_step == STEPS
+    everywhere(None)  # under torchrun, rank 0 may still be removing the restart record
     assert sorted(os.listdir(FOLDER / "finished")) == ["_final", f"checkpoint-{STEPS}"]
 
 
