@@ -80,12 +80,13 @@ def values_of(value: Any) -> Any:
 
 
 def is_quantized(value: object) -> bool:
-    """Return whether `value` names inner tensors other than a single one with its elements."""
+    """Return whether `value` is a wrapper that names its inner tensors, but is not forwarding."""
     value = values_of(value)
     return is_wrapper(value) and hasattr(value, "__tensor_flatten__")
 
 
 def is_opaque(value: object) -> bool:
+    """Return whether `value` is a wrapper that does not name its inner tensors."""
     return is_wrapper(values_of(value)) and not is_quantized(value)
 
 
