@@ -21,7 +21,7 @@ from mpitrain.comm import replicas
 from mpitrain.data import checks
 from mpitrain.errors import ResultWarning
 from mpitrain.gradients.exchange import Gradients
-from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.utils.digests import are_close, has_mean, sketch
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.protocols import Comm

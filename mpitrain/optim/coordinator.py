@@ -37,8 +37,8 @@ from mpitrain.optim.options import (
 )
 from mpitrain.optim.step_checks import SameBatchesCheck
 from mpitrain.optim.updates import heap
+from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import data_of
 from mpitrain.utils.torch_compat import disable_dynamo, never_compile

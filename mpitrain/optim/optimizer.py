@@ -32,9 +32,9 @@ from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import stop_flag
 from mpitrain.runtime.preemption.signals import polling
-from mpitrain.synchronizers.optimizer_state import compare_state
+from mpitrain.synchronizers.inner.optimizer_state import compare_state
+from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
-from mpitrain.synchronizers.scheduler_sync import SchedulerSync
 from mpitrain.utils.dynamo import as_called, pauses_compiler
 from mpitrain.utils.optimizer_list import SAVE_PER_RANK, has_known_step
 from mpitrain.utils.protocols import Comm

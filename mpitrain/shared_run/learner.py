@@ -25,7 +25,7 @@ from mpitrain.checkpoint.storage.directory import LOG, Directory
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.replicas import broadcast_named, broadcast_tree, keeping_param_groups
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.synchronizers.master_weights import find_copies
+from mpitrain.synchronizers.inner.master_weights import find_copies
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.flatten import memory_of

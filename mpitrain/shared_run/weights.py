@@ -21,7 +21,7 @@ from mpitrain.shared_run.decisions import NOT_FINITE
 from mpitrain.shared_run.learner import Learner, flat_on_host
 from mpitrain.shared_run.member import BadDelta, Delta, reading_delta
 from mpitrain.synchronizers import DiLoCo
-from mpitrain.synchronizers.replica import wide_dtype
+from mpitrain.synchronizers.local_steps.replica import wide_dtype
 from mpitrain.utils.digests import digest
 from mpitrain.utils.torch_compat import unwrapped_name
 

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from mpitrain.synchronizers.grad_scaler import LossScale
-from mpitrain.synchronizers.local_base import Closure, LocalRounds, Step
-from mpitrain.synchronizers.optimizer_state import UserOptions
+from mpitrain.synchronizers.inner.grad_scaler import LossScale
+from mpitrain.synchronizers.inner.optimizer_state import UserOptions
+from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 

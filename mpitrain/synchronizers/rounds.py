@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from mpitrain.compressors import Compressor
     from mpitrain.compressors.stats import Meter
     from mpitrain.gradients.buffers import Buffers
-    from mpitrain.synchronizers.background import BackgroundThread
-    from mpitrain.synchronizers.compressed import CompressedTransport
-    from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+    from mpitrain.synchronizers.asynchronous.background import BackgroundThread
+    from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
+    from mpitrain.synchronizers.transports.compressed import CompressedTransport
     from mpitrain.utils.protocols import Channel, Comm
 
 

@@ -7,7 +7,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import mpitrain as mt
-from mpitrain.synchronizers import scheduler_sync
+from mpitrain.synchronizers.inner import scheduler_sync
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 

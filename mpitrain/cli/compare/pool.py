@@ -20,7 +20,7 @@ from mpitrain.cli.compare.train import Run
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.runtime.progress import CLEAR, duration
-from mpitrain.synchronizers import inner_settings
+from mpitrain.synchronizers.inner import inner_settings
 
 RunSpec = dict[str, Any]  # the settings of a run, as JSON values
 MIN_WORK = 10_000  # ranks x steps: less is finished before a worker process has started

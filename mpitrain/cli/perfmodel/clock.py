@@ -15,11 +15,11 @@ from typing import NamedTuple
 from mpitrain.gradients.bucket_assignment.fusion import coarse, plan_buckets, plan_dear
 from mpitrain.gradients.schedule import TABLE, priority_order, timeline
 
-PART = 4 << 20   # bytes of what priority can overtake, as `updates` cuts them
-LATE = ("priority", "dear")   # the next forward waits, layer by layer, for what it needs
-TIMES = 8        # that `slowed` is worked in
-PLACES = 512     # where buckets may end: to look for the best cut takes their square
-FLAG = 8         # bytes that tell of one parameter's use, behind the gradients
+PART = 4 << 20  # bytes of what priority can overtake, as `updates` cuts them
+LATE = ("priority", "dear")  # the next forward waits, layer by layer, for what it needs
+TIMES = 8  # that `slowed` is worked in
+PLACES = 512  # where buckets may end: to look for the best cut takes their square
+FLAG = 8  # bytes that tell of one parameter's use, behind the gradients
 
 
 class Step(NamedTuple):
@@ -43,11 +43,12 @@ def step(profile, schedule, price, ends=None, slowed=0.0):
     if ends is None:
         ends = cut(profile, schedule, price)
     found = _step(profile, schedule, price, ends)
-    for _ in range(TIMES if slowed else 0):   # what is hidden lengthens what hides it, and so on
+    for _ in range(TIMES if slowed else 0):  # what is hidden lengthens what hides it, and so on
         hidden = max(0.0, found.travelled - found.exposed)
         longer = 1 + slowed * hidden / (profile.backward + profile.forward * (schedule in LATE))
-        found = _step(profile.stretched(longer if schedule in LATE else 1.0, longer), schedule,
-                      price, ends)
+        found = _step(
+            profile.stretched(longer if schedule in LATE else 1.0, longer), schedule, price, ends
+        )
     return found._replace(exposed=found.seconds - profile.forward - profile.backward)
 
 
@@ -68,13 +69,14 @@ def _step(profile, schedule, price, ends):
     else:
         if schedule == "dear":
             arrived = gathered(max(profile.backward, *arrived), sizes[:-1], price)
-        seconds = profile.backward + profile.forward - sum(forward)   # what needs no gradient
+        seconds = profile.backward + profile.forward - sum(forward)  # what needs no gradient
         for bucket in reversed(range(len(spans))):
             seconds = max(seconds, arrived[bucket]) + sum(forward[slice(*spans[bucket])])
     collectives = ("reduce_scatter", "all_gather") if schedule == "dear" else ("all_reduce",)
     travelled = sum(price(collective, size) for collective in collectives for size in sizes)
-    return Step(schedule, seconds, seconds - profile.forward - profile.backward, len(ends),
-                travelled)
+    return Step(
+        schedule, seconds, seconds - profile.forward - profile.backward, len(ends), travelled
+    )
 
 
 def arrivals(schedule, full, sizes, backward, price):
@@ -96,8 +98,10 @@ def travels(schedule, full, sizes, backward, price):
     seconds = [price(collective, size) for size in parts]
     if schedule == "priority":
         order = priority_order(owners, full, seconds, backward)
-    return [(owners[part], start, end) for part, start, end in timeline(
-        TABLE[schedule](owners, order), full, seconds, backward)]
+    return [
+        (owners[part], start, end)
+        for part, start, end in timeline(TABLE[schedule](owners, order), full, seconds, backward)
+    ]
 
 
 def gathered(begin, sizes, price):
@@ -118,9 +122,14 @@ def cut(profile, schedule, price):
     spans = [slice(*span) for span in pairwise((0, *places))]
     ready, nbytes = [ready[end - 1] for end in places], [sum(nbytes[span]) for span in spans]
     if schedule == "dear":
-        found = plan_dear(ready, nbytes, [sum(forward[span]) for span in spans], profile.backward,
-                          lambda size: price("reduce_scatter", size),
-                          lambda size: price("all_gather", size))
+        found = plan_dear(
+            ready,
+            nbytes,
+            [sum(forward[span]) for span in spans],
+            profile.backward,
+            lambda size: price("reduce_scatter", size),
+            lambda size: price("all_gather", size),
+        )
     else:
         found = plan_buckets(ready, nbytes, lambda size: price("all_reduce", size))
     return tuple(places[number - 1] for number in found.ends)

@@ -17,7 +17,7 @@ MACHINES = {
     "ib100": Machine(Link(2.4e-6, 2.0e-10), Link(2.4e-6, 2.0e-10), gamma=0.0),
     "default": DEFAULT,
 }
-SIZES = [1 << power for power in range(8, 33)]   # bytes at which a price is worked out
+SIZES = [1 << power for power in range(8, 33)]  # bytes at which a price is worked out
 
 
 def machine(name):
@@ -35,12 +35,15 @@ def prices(machine, size, nodes=None, algorithm="auto"):
     algorithm: a row of the tables, or auto: the cheapest for each size. Between SIZES it is a
     straight line, exact where the cost is one.
     """
-    points = {}   # of those that were asked for: among thousands of ranks a price takes a while
+    points = {}  # of those that were asked for: among thousands of ranks a price takes a while
 
     def cost(collective, nbytes):
         if (collective, nbytes) not in points:
-            name = choose(collective, size, nbytes, nodes, machine) if algorithm == "auto" \
+            name = (
+                choose(collective, size, nbytes, nodes, machine)
+                if algorithm == "auto"
                 else algorithm
+            )
             points[collective, nbytes] = TABLE[collective][name].cost(size, nbytes, machine, nodes)
         return points[collective, nbytes]
 
@@ -50,6 +53,7 @@ def prices(machine, size, nodes=None, algorithm="auto"):
         share = (nbytes - low) / (high - low)
         first = cost(collective, low)
         return first + share * (cost(collective, high) - first)
+
     return price
 
 

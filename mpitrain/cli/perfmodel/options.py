@@ -13,8 +13,12 @@ from mpitrain.errors import UsageError
 def parser(command, what):
     """Return the Parser of `mpitrain command COLLECTIVE [ALGORITHM] ...`."""
     made = Parser(prog=f"mpitrain {command}", allow_abbrev=False, description=what)
-    made.add_argument("collective", nargs="?", default="all", help="all, or one of "
-                      + ", ".join(TABLE) + "; or the name of an algorithm")
+    made.add_argument(
+        "collective",
+        nargs="?",
+        default="all",
+        help="all, or one of " + ", ".join(TABLE) + "; or the name of an algorithm",
+    )
     made.add_argument("algorithm", nargs="?", default="all", help="all, or one algorithm")
     made.add_argument("--nodes", default="", help="each rank's node: 0,0,1,1 (default: one node)")
     return made
@@ -30,8 +34,11 @@ def rows(collective, algorithm):
         collective, algorithm = "all", collective
     known = ["all", *TABLE] if algorithm != "all" else ["all", *TABLE, *sorted(names)]
     config.check_names([collective], known, what="collective")
-    found = [row for name in (TABLE if collective == "all" else [collective])
-             for row in TABLE[name].values()]
+    found = [
+        row
+        for name in (TABLE if collective == "all" else [collective])
+        for row in TABLE[name].values()
+    ]
     if algorithm != "all":
         config.check_names([algorithm], [row.name for row in found], what="algorithm")
         found = [row for row in found if row.name == algorithm]

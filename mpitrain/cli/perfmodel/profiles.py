@@ -53,9 +53,12 @@ class Profile(NamedTuple):
 
     def stretched(self, forward, backward):
         """Return the same model whose forward and backward take so many times as long."""
-        return self._replace(layers=tuple(
-            layer._replace(forward=layer.forward * forward, backward=layer.backward * backward)
-            for layer in self.layers))
+        return self._replace(
+            layers=tuple(
+                layer._replace(forward=layer.forward * forward, backward=layer.backward * backward)
+                for layer in self.layers
+            )
+        )
 
     def gradients(self):
         """Return (ready, nbytes, forward) of the gradients, the first one ready first.
@@ -92,11 +95,14 @@ def read(name):
         text = textfile.read(path, csv_reader.MAX_BYTES)
         return Profile(path.stem, csv_reader.comments(text), _layers(text))
     except OSError as error:
-        raise UsageError(f"--profile={name!r}: {error.strerror}; give a file, or one of "
-                         + ", ".join(names())) from None
+        raise UsageError(
+            f"--profile={name!r}: {error.strerror}; give a file, or one of " + ", ".join(names())
+        ) from None
     except csv.Error as error:
-        raise UsageError(f"--profile={name!r}: {error}; check that it is a CSV file, and that "
-                         "its quotes are closed") from None
+        raise UsageError(
+            f"--profile={name!r}: {error}; check that it is a CSV file, and that "
+            "its quotes are closed"
+        ) from None
     except UsageError as error:
         raise UsageError(f"--profile={name!r}: {error}") from None
 
@@ -111,17 +117,23 @@ def _layers(text):
         if min(nbytes, *seconds) < 0:
             raise UsageError(f"{row.where}: {row.cells} has a number below 0")
         if max(seconds) > MAX_SECONDS:
-            raise UsageError(f"{row.where}: {max(seconds):g} s is beyond the limit of "
-                             f"{MAX_SECONDS} s; give the times in seconds")
+            raise UsageError(
+                f"{row.where}: {max(seconds):g} s is beyond the limit of "
+                f"{MAX_SECONDS} s; give the times in seconds"
+            )
     labels = [row.cells["name"] for row in rows]
     count = csv_reader.without_total(labels, numbers)
-    layers = tuple(Layer(label, int(nbytes), *seconds) for label, (nbytes, *seconds)
-                   in zip(labels[:count], numbers[:count], strict=True))
+    layers = tuple(
+        Layer(label, int(nbytes), *seconds)
+        for label, (nbytes, *seconds) in zip(labels[:count], numbers[:count], strict=True)
+    )
     if not any(layer.nbytes for layer in layers):
         raise UsageError("no layer has a gradient")
     if (total := sum(float(layer.nbytes) for layer in layers)) > MAX_NBYTES:
         largest = max(range(count), key=lambda index: layers[index].nbytes)
-        raise UsageError(f"the layers have {total:g} bytes, beyond the limit of "
-                         f"{MAX_NBYTES >> 30} GiB; check nbytes={rows[largest].cells['nbytes']!r} "
-                         f"in {rows[largest].where}")
+        raise UsageError(
+            f"the layers have {total:g} bytes, beyond the limit of "
+            f"{MAX_NBYTES >> 30} GiB; check nbytes={rows[largest].cells['nbytes']!r} "
+            f"in {rows[largest].where}"
+        )
     return layers

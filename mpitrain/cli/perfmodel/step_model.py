@@ -22,19 +22,11 @@ from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.stats import Meter
 from mpitrain.gradients import arena
 from mpitrain.gradients.bucket_assignment import prices, trials
-from mpitrain.synchronizers import (
-    ASP,
-    SSP,
-    Backup,
-    Gossip,
-    MajorityVote,
-    OneBitAdam,
-    Stale,
-    topology,
-)
-from mpitrain.synchronizers.averaging import period_from_timing
+from mpitrain.synchronizers import ASP, SSP, Backup, Gossip, MajorityVote, OneBitAdam, Stale
+from mpitrain.synchronizers.decentralized import topology
+from mpitrain.synchronizers.local_steps.averaging import period_from_timing
+from mpitrain.synchronizers.local_steps.replica import PART_BYTES
 from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.synchronizers.replica import PART_BYTES
 
 ROUNDS = 4  # synchronization rounds until the step time is steady
 RANDOM_EXCHANGES = 4  # sampled for gossip with random peers

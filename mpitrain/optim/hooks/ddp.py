@@ -25,7 +25,7 @@ from mpitrain.optim.hooks.ddp_hook import BucketReducer, communication_hook
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.optim.hooks.registered import RegisteredMethod, torch_optimizer
 from mpitrain.optim.options import Options, check_no_optimizer_in_backward
-from mpitrain.synchronizers.local_base import LocalRounds
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
 from mpitrain.utils import torch_compat
 from mpitrain.utils.dtensors import fsdp_modules

@@ -33,10 +33,10 @@ from mpitrain.optim.method.save_checks import note_step
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import check_combination, resolve_method, warn_about_combination
-from mpitrain.synchronizers.compressed import CompressedTransport
-from mpitrain.synchronizers.local_base import LocalRounds
+from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils import torch_compat
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.errors import ResultWarning
-from mpitrain.synchronizers.replica import wide_dtype
+from mpitrain.synchronizers.local_steps.replica import wide_dtype
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.torch_compat import to_cpu, unwrapped_name
 from mpitrain.utils.user_code import warn

@@ -31,12 +31,12 @@ from mpitrain.optim.method.residual_carryover import (
     split_state,
 )
 from mpitrain.optim.options import DEFERRED, Options
-from mpitrain.synchronizers import outer_momentum
-from mpitrain.synchronizers.bsp import BSP
-from mpitrain.synchronizers.compressed import CompressedTransport
-from mpitrain.synchronizers.local_base import LocalRounds
+from mpitrain.synchronizers.local_steps import outer_momentum
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import NamedState, Rounds
+from mpitrain.synchronizers.transports.bsp import BSP
+from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.optimizer_list import state_holders
 from mpitrain.utils.protocols import Comm

@@ -35,15 +35,15 @@ from mpitrain.optim.method.save_checks import NOT_EVALUATED, WITHIN_ROUND, SaveC
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.step_checks import IdleOptimizerCheck
 from mpitrain.runtime.exit_hooks import on_shutdown
-from mpitrain.synchronizers.bsp import BSP
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
-from mpitrain.synchronizers.compressed import CompressedTransport
-from mpitrain.synchronizers.local_base import LocalRounds, UnsyncedWarning
-from mpitrain.synchronizers.optimizer_state import average_optimizer_state
+from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state
+from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.local_steps.replica import check_averageable
 from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.synchronizers.replica import check_averageable
 from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
-from mpitrain.synchronizers.scheduler_sync import SchedulerSync
+from mpitrain.synchronizers.transports.bsp import BSP
+from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import sharding_ids
 from mpitrain.utils.gpu_streams import SharedStreams, is_capturing
 from mpitrain.utils.optimizer_list import check_not_zero

@@ -14,7 +14,7 @@ import mpitrain as mt
 from mpitrain.backend.work import schedule
 from mpitrain.checkpoint.reading.crew import share
 from mpitrain.executors.watchdog.watch import Watch
-from mpitrain.synchronizers.background import BackgroundThread
+from mpitrain.synchronizers.asynchronous.background import BackgroundThread
 
 pytestmark = [
     pytest.mark.mpi(min_size=2),

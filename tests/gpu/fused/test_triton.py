@@ -31,7 +31,7 @@ from mpitrain.compressors.hierarchical import Hierarchy
 from mpitrain.compressors.pipeline import run_whole
 from mpitrain.compressors.stats import Meter
 from mpitrain.gradients.arena import Arena
-from mpitrain.synchronizers.compressed import CompressedTransport
+from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from tests.pure.compressors.test_compressors import meaned, normal
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # numpy's, in the interpreter

@@ -44,7 +44,7 @@ def train(net, optimizer):
 @pytest.fixture
 def warned(monkeypatch):
     texts = []
-    for module in "optim.method.save_checks", "synchronizers.local_base":
+    for module in "optim.method.save_checks", "synchronizers.local_steps.local_base":
         monkeypatch.setattr(f"mpitrain.{module}.warn", lambda text, _: texts.append(text))
     return texts
 

@@ -9,7 +9,10 @@ from mpitrain import LocalSGD
 from mpitrain.comm.threaded import run
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.optim.optimizer import DistributedOptimizer
-from mpitrain.synchronizers.optimizer_state import get_hyperparameters, override_hyperparameters
+from mpitrain.synchronizers.inner.optimizer_state import (
+    get_hyperparameters,
+    override_hyperparameters,
+)
 
 SIZE = 3
 

@@ -11,7 +11,7 @@ from patience import until
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import topology
+from mpitrain.synchronizers.decentralized import topology
 
 pytestmark = pytest.mark.long
 network(0)  # drawn before there are threads

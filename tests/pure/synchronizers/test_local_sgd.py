@@ -15,8 +15,8 @@ import mpitrain as mt
 from mpitrain.comm import replicas
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers.averaging import Period
-from mpitrain.synchronizers.rank_status import Summary
+from mpitrain.synchronizers.local_steps.averaging import Period
+from mpitrain.synchronizers.local_steps.rank_status import Summary
 
 EXACT = 1e-12
 network(0)  # drawn before there are threads
@@ -525,7 +525,7 @@ def test_who_waits_for_a_long_round_excuses_the_others():
 
 
 def test_rounds_longer_than_a_batch_systems_notice_are_told_of(monkeypatch):
-    monkeypatch.setattr("mpitrain.synchronizers.local_base.NOTICE_SECONDS", 0.0)
+    monkeypatch.setattr("mpitrain.synchronizers.local_steps.local_base.NOTICE_SECONDS", 0.0)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
         trained(2, 9, synchronizer=mt.LocalSGD(every=4))

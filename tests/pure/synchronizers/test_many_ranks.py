@@ -7,8 +7,8 @@ from methods import trained
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import topology
-from mpitrain.synchronizers.rank_status import (
+from mpitrain.synchronizers.decentralized import topology
+from mpitrain.synchronizers.local_steps.rank_status import (
     EXCHANGE,
     FINISH,
     IDLE,

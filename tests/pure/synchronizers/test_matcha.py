@@ -10,7 +10,7 @@ from methods import batch, loss_of, network, saved, sgd, trained, values
 
 import mpitrain as mt
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import matcha, topology
+from mpitrain.synchronizers.decentralized import matcha, topology
 
 pytestmark = pytest.mark.long
 

@@ -12,7 +12,7 @@ from torch.optim import SGD, Adam, AdamW
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import inner_settings
+from mpitrain.synchronizers.inner import inner_settings
 from tests import worth
 from tests.pure.compressors.test_hierarchical import final
 

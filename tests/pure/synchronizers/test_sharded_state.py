@@ -10,13 +10,13 @@ from methods import restore, saved, values
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import shards
+from mpitrain.synchronizers.local_steps import shards
 
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
     monkeypatch.setattr(shards, "PART_BYTES", 320)
-    monkeypatch.setattr("mpitrain.synchronizers.replica.CACHE_CHUNK", 50)
+    monkeypatch.setattr("mpitrain.synchronizers.local_steps.replica.CACHE_CHUNK", 50)
 
 
 def network():

@@ -7,7 +7,7 @@ SOURCES = [
     "optim.consistency.warn",
     "optim.method.save_checks.warn",
     "optim.method.method_state.warn",
-    "synchronizers.local_base.warn",
+    "synchronizers.local_steps.local_base.warn",
 ]
 
 

@@ -1,0 +1,1 @@
+"""The graphs and exchanges of `Gossip`."""

@@ -1,0 +1,1 @@
+"""Keeps the wrapped optimizer, its schedulers and its GradScaler right during local steps."""

@@ -1,0 +1,72 @@
+"""Lets a round's result reach the copies of the weights in an optimizer's state.
+
+The next step would otherwise overwrite it with them. Copies are recognized by their values.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from mpitrain.synchronizers.local_steps.replica import wide_dtype
+from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.digests import has_mean
+from mpitrain.utils.dtensors import shard_of
+from mpitrain.utils.subclasses import address_of, is_wrapper, values_of
+
+
+@contextmanager
+def on_master_weights(tools: Tools) -> Iterator[None]:
+    """Run a block that changes `tools.params`, and write its result to their copies too. Local.
+
+    Copies with more bits stand in for the 16-bit parameters in that list meanwhile: the average of
+    rounded weights would lose small updates.
+    """
+    if not (copies := find_copies(tools)):
+        yield
+        return
+    params, current = list(tools.params), cast(list[Tensor], tools.params)
+    wider = {i: copy for i, copy in copies if copy.itemsize > params[i].itemsize}
+    for i, param in enumerate(params):
+        # Also without a copy: another rank may have one, and the anchors must stay equal.
+        if wider and param.requires_grad and wide_dtype(param) != param.dtype:
+            values = wider.get(i, param).detach().to(param.device, wide_dtype(param))
+            current[i] = values.view(param.shape).requires_grad_()
+    try:
+        yield
+    finally:
+        with torch.no_grad():
+            for i, target in *copies, *enumerate(params):
+                if address_of(target) != address_of(current[i]):
+                    target.copy_(current[i].reshape(target.shape))
+        current[:] = params
+
+
+def find_copies(tools: Tools) -> list[tuple[int, Tensor]]:
+    """Return (parameter index, tensor) for each key of the state whose tensors all are copies."""
+    params, copies = tools.params, []
+    indices = {address_of(param): i for i, param in enumerate(params)}  # they may be FSDP2's shards
+    by_key: dict[object, list[tuple[int, Tensor]]] = defaultdict(list)
+    for param, state in tools.optimizer.state.items():
+        i = indices.get(address_of(shard_of(param))) if isinstance(param, Tensor) else None
+        if i is None or not (param.requires_grad and isinstance(state, dict)):
+            continue
+        for key, value in state.items():
+            if isinstance(value, Tensor) and value.numel() == param.numel():
+                by_key[key].append((i, values_of(shard_of(value))))
+    for entries in by_key.values():
+        # Moments may be zero like their weights, and a step count may equal a scalar.
+        are_equal = all(_rounds_to(value, params[i]) for i, value in entries)
+        if are_equal and any(value.numel() > 1 and value.any() for _, value in entries):
+            copies += entries
+    return copies
+
+
+def _rounds_to(value: Tensor, param: Tensor) -> bool:
+    comparable = has_mean(value) and value.numel() == param.numel()
+    if not comparable or is_wrapper(param := values_of(param)):
+        return False
+    return torch.equal(value.to(param).reshape(param.shape), param)

@@ -1,0 +1,199 @@
+"""Aligns optimizer state and hyperparameters between ranks that step independently."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+from zlib import crc32
+
+import torch
+from torch.optim import Optimizer
+
+from mpitrain.comm.replicas import average_tensors, broadcast_tree
+from mpitrain.synchronizers.local_steps.rank_status import Summary
+from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.dtensors import by_sharding, is_dtensor, shard_of, sharded_like, sharding_ids
+from mpitrain.utils.optimizer_list import (
+    OptimizerList,
+    has_known_step,
+    parameters_of,
+    state_holders,
+)
+from mpitrain.utils.protocols import Comm
+from mpitrain.utils.subclasses import data_of, has_only_codes
+from mpitrain.utils.torch_compat import tree_leaves, tree_map
+
+
+def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
+    """Make the state equal on all ranks, as a checkpoint needs; return the bytes of that state.
+
+    A parameter's state is copied whole from the first rank that has it if some ranks lack it, or
+    if a part has no mean: lists, integer tables, and quantized codes with their scales. Collective.
+    """
+    return sum(_average_state(member, comm) for member in state_holders(optimizer))
+
+
+def _average_state(optimizer: Optimizer, comm: Comm) -> int:
+    params = parameters_of(optimizer)
+    states = {i: state for i, param in enumerate(params) if (state := optimizer.state.get(param))}
+    states = {i: {key: shard_of(x) for key, x in state.items()} for i, state in states.items()}
+    layouts = comm.all_gather_object({i: _layout(state) for i, state in states.items()})
+    common = {i for i, own in layouts[0].items() if own and all(own == r.get(i) for r in layouts)}
+    roots = {i: rank for rank in reversed(range(comm.size)) for i in layouts[rank].keys() - common}
+    nbytes = 0
+    for root in sorted(set(roots.values())):
+        received = broadcast_tree(
+            {i: states[i] for i in states if roots.get(i) == root}, comm, root
+        )
+        tensors = filter(torch.is_tensor, tree_leaves(received))
+        nbytes += sum(data.nbytes for tensor in tensors for data in data_of(tensor))
+        moved: dict[Any, Any] = {}
+        for i, state in received.items() if comm.rank != root else ():
+            optimizer.state[params[i]] = tree_map(partial(_to_device, params[i], moved), state)
+    for group in by_sharding(sorted(common), sharding_ids(params)):
+        values = [states[i][key] for i in group for key in sorted(states[i], key=str)]
+        nbytes += average_tensors([value for value in values if _has_mean(value)], comm)
+    return nbytes
+
+
+def _layout(state: dict[Any, Any]) -> list[tuple[str, str]]:
+    """Return the names and shapes in a parameter's state; nothing if it cannot be averaged."""
+    for value in state.values():
+        table = isinstance(value, torch.Tensor) and value.numel() > 1 and not _has_mean(value)
+        if table or isinstance(value, (dict, list, tuple)):
+            return []
+    return sorted((str(key), str(getattr(value, "shape", ""))) for key, value in state.items())
+
+
+def _has_mean(value: object) -> bool:
+    """Floats of one byte are codes, too."""
+    if not isinstance(value, torch.Tensor) or has_only_codes(value) or value.itemsize == 1:
+        return False
+    return value.is_floating_point() or value.is_complex()
+
+
+def _to_device(param: torch.Tensor, moved: dict[Any, Any], value: object) -> object:
+    """Move `value` to the device of `param`. Step counters stay on the CPU.
+
+    moved: The earlier results. A table that parameters share stays one tensor, as on its sender.
+    """
+    if not (isinstance(value, torch.Tensor) and value.dim()):
+        return value
+    is_shard = is_dtensor(param) and value.shape == shard_of(param).shape
+    if (key := (id(value), param.device)) not in moved:
+        moved[key] = value.to(param.device)
+    return sharded_like(param, moved[key]) if is_shard else moved[key]
+
+
+def compare_state(optimizer: Optimizer, comm: Comm) -> tuple[bool, bool]:
+    """Return whether the ranks' states differ in their shapes, and in their values. Collective."""
+    data = ([x for value in values for x in data_of(value)] for values in _state_values(optimizer))
+    tensors = [list(filter(_has_mean, values)) for values in data]
+    shapes = _checksum([sorted(x.numel() for x in each) for each in tensors])
+    values = _checksum([sorted(digest(x) for x in each if has_mean(x)) for each in tensors])
+    all_shapes, all_values = zip(*comm.all_gather_object((shapes, values)), strict=True)
+    return len(set(all_shapes)) > 1, len(set(all_values)) > 1
+
+
+def _state_values(optimizer: Optimizer | OptimizerList) -> list[list[Any]]:
+    state = optimizer.state
+    return [tree_leaves(state.get(param, {})) for param in parameters_of(optimizer)]
+
+
+def _checksum(value: object) -> int:
+    return crc32(repr(value).encode())
+
+
+class StateCoverage:
+    """Shows an optimizer that divides its work among the ranks, which torch's own do not.
+
+    Its ranks keep state for different parameters, although the same ones have had gradients.
+    """
+
+    def __init__(self, optimizer: Optimizer | None) -> None:
+        holders = state_holders(optimizer) if optimizer is not None else ()
+        self._optimizers = OptimizerList(each for each in holders if not has_known_step(each))
+        self._used: set[torch.Tensor] = set()
+
+    def after_update(self) -> None:
+        self._used.update(x for x in parameters_of(self._optimizers) if x.grad is not None)
+
+    def checksums(self) -> tuple[int, int]:
+        """Return those of the parameters that were used, and of the ones that have state."""
+        with_state = list(map(bool, _state_values(self._optimizers)))
+        pairs = zip(with_state, parameters_of(self._optimizers), strict=True)
+        return _checksum([has or param in self._used for has, param in pairs]), _checksum(
+            with_state
+        )
+
+
+class UserOptions:
+    """The options of each parameter group as the program set them, for the consistency check.
+
+    Some optimizers also keep counters or estimates there, which differ after local steps.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.groups: list[dict[str, Any]] = []  # empty until the first step
+        self._optimizer = optimizer
+        self._after_step: list[dict[str, Any]] = []
+
+    @contextlib.contextmanager
+    def around_step(self) -> Iterator[None]:
+        groups = self._optimizer.param_groups
+        if len(groups) != len(self.groups):
+            self.groups, self._after_step = [{} for _ in groups], [{} for _ in groups]
+        for group, options, last in zip(groups, self.groups, self._after_step, strict=True):
+            options.update({k: v for k, v in group.items() if k not in last or v is not last[k]})
+        yield
+        self._after_step = [dict(group) for group in groups]
+
+
+def get_hyperparameters(optimizer: Optimizer) -> tuple[float, ...]:
+    """Return the numeric options of all parameter groups, such as learning rates and betas."""
+    groups, keys = optimizer.param_groups, optimizer.defaults
+    return _numbers(tuple(group.get(key) for group in groups for key in keys))
+
+
+@contextlib.contextmanager
+def override_hyperparameters(optimizer: Optimizer, numbers: Sequence[float]) -> Iterator[None]:
+    """Use another rank's `get_hyperparameters` in the body. Changes made by the body persist."""
+    if tuple(numbers) == get_hyperparameters(optimizer):
+        yield
+        return
+    remaining, changed = iter(numbers), []
+    for group in optimizer.param_groups:
+        for key in (key for key in optimizer.defaults if _numbers(group.get(key))):
+            old = group[key]
+            new: Any = tuple(next(remaining) for _ in _numbers(old))
+            if isinstance(old, torch.Tensor):
+                new = torch.full_like(old, new[0])
+            elif not isinstance(old, tuple):
+                new = int(new[0]) if isinstance(old, int) and new[0].is_integer() else new[0]
+            group[key] = new
+            changed.append((group, key, old, new))
+    try:
+        yield
+    finally:
+        for group, key, old, new in changed:
+            if group[key] is new:
+                group[key] = old
+
+
+def sync_schedulers(tools: Tools, summary: Summary) -> None:
+    """Copy the scheduler state of the rank with the most steps to the others. Collective."""
+    if summary.min_steps == summary.max_steps:
+        return
+    comm, companions, leader = tools.comm, tools.scheduler_sync, summary.leader
+    state: Any = comm.broadcast_object(companions.state() if comm.rank == leader else None, leader)
+    if summary.own.steps < summary.max_steps:
+        companions.load(*state)
+
+
+def _numbers(value: object) -> tuple[float, ...]:
+    if isinstance(value, tuple):
+        return tuple(number for item in value for number in _numbers(item))
+    if isinstance(value, torch.Tensor) and value.numel() == 1:
+        return (float(value),)
+    return (float(value),) if isinstance(value, (int, float)) and type(value) is not bool else ()

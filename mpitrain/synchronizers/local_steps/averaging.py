@@ -1,0 +1,375 @@
+"""Periodic averaging of parameter deltas, the basis of LocalSGD, DiLoCo, CoCoD and EASGD.
+
+    steps      1  2  3  4 | 5  6  7  8 | ...    every=4: deltas are sent after steps 4, 8, ...
+    delay=1                 *                   the mean of step 4 is applied after step 5
+    parts=2       a     b      a     b          each fragment of the parameters has its own rounds
+
+The methods differ in their `OuterUpdate`.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from math import ceil, isfinite, sqrt
+from typing import Any, cast
+
+import torch
+
+from mpitrain._compat import renamed_arguments, renamed_members
+from mpitrain.comm.replicas import average_tensors
+from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state
+from mpitrain.synchronizers.local_steps.local_base import LocalMethod
+from mpitrain.synchronizers.local_steps.rank_status import EXCHANGE, Summary
+from mpitrain.synchronizers.local_steps.replica import (
+    Flats,
+    Replica,
+    aliases,
+    broadcast_anchors,
+    clone,
+    launch,
+    multiply,
+    partition,
+    trainable,
+    wait,
+)
+from mpitrain.synchronizers.rounds import Tools
+from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.utils.dtensors import by_sharding
+from mpitrain.utils.flatten import norm
+from mpitrain.utils.user_code import warn
+
+SHORT_ROUNDS, SHORT_SHARE = 3, 0.1  # warn when so many rounds, and this share of all, end early
+TIMING_ROUNDS = 3  # the first exchange includes setup, and the third round reports the second
+
+
+class Period:
+    """The number of steps per round, `every`. The arguments are those of `LocalSGD`."""
+
+    def __init__(
+        self,
+        every: int,
+        grow: int = 0,
+        waiting: float | None = None,
+        loss: Callable[[], float] | None = None,
+    ) -> None:
+        self.every = self._initial = every
+        self._grow, self._waiting, self._follows_loss = grow, waiting, loss is not None
+        self._rounds, self._first_loss = 0, 0.0
+
+    def end_round(self, summary: Summary) -> None:
+        self._rounds += 1
+        self.every += self._grow
+        if self._follows_loss:
+            loss = summary.loss
+            if self._rounds == 1:
+                self._first_loss = loss
+            if isfinite(loss):
+                self.every = period_from_loss(self._initial, self._first_loss, loss)
+        if self._waiting is not None and self._rounds == TIMING_ROUNDS:
+            exchange, step = summary.exchange_seconds, summary.step_seconds
+            self.every = period_from_timing(exchange, step, self._waiting)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"every": self.every, "rounds": self._rounds, "loss": self._first_loss}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if self._grow or self._waiting is not None or self._follows_loss:
+            self.every = state.get("every", self.every)
+            self._rounds = state.get("rounds", self._rounds)
+            self._first_loss = state.get("loss", self._first_loss)
+
+
+def period_from_loss(initial: int, first_loss: float, loss: float) -> int:
+    """Return AdaComm's period: 16 steps become 8 when the loss falls from 4 to 1."""
+    if first_loss <= 0 or loss <= 0:
+        return initial
+    return max(1, min(initial, ceil(sqrt(loss / first_loss) * initial)))
+
+
+def period_from_timing(exchange: float, step: float, waiting: float) -> int:
+    """Return the period at which exchanges take the fraction `waiting`; times are in seconds."""
+    return max(1, ceil(exchange / max(step, 1e-9) * (1 - waiting) / waiting - 1e-9))
+
+
+@renamed_members("levels=synchronizes keeps=needs_own_delta land=apply")
+class OuterUpdate:
+    """Averages the deltas of any fragment and applies the mean, which is in `replica.flats`.
+
+    By default all ranks continue from the mean.
+    """
+
+    synchronizes = True  # all ranks have the same parameters after `apply`
+    needs_own_delta = False  # otherwise `apply` gets an empty dict
+    finishes_with_mean = False  # a round that ends early takes the exact mean, without `finish`
+    repartitions = False  # after each synchronization, as a resumed run does
+
+    def prepare(self, orders: Sequence[Sequence[int]]) -> None:
+        """Expect fragments with these parameter indices, which may have no memory yet. Local."""
+
+    def before_exchange(self, regroups: bool) -> None:
+        """`regroups`: a fragment is about to get more parameters. Collective."""
+
+    def before_send(self, replica: Replica) -> None:
+        """Use this rank's delta, which is in `replica.flats`. It is not called in a `finish`."""
+
+    def launch(self, replica: Replica, transport: CompressedTransport) -> None:
+        launch(transport, replica.arena, replica.arena.parts)
+
+    def wait(self, replica: Replica) -> float:
+        """Wait for the mean, and return its norm."""
+        wait(replica.arena.parts)
+        return norm(replica.flats.values())
+
+    def gather_state(self, replicas: Sequence[Replica]) -> None:
+        """Make sharded state whole. It may release `replicas`, which are idle. Collective."""
+
+    def apply(self, replica: Replica, own_delta: Flats) -> None:
+        replica.apply_delta()
+
+    def finish(self, replica: Replica) -> None:
+        """Apply the mean so that all ranks have the same parameters."""
+        replica.apply_delta()
+
+
+def _from_rule(rule: Any) -> OuterUpdate:
+    """Adapt the released form of an outer update, which serves a single fragment."""
+    outer: Any = OuterUpdate()
+    outer.synchronizes, outer.needs_own_delta = rule.levels, rule.keeps
+    outer.apply, outer.finish = rule.land, rule.finish
+    return cast(OuterUpdate, outer)
+
+
+class Fragment:
+    """The parameters whose deltas are sent together."""
+
+    def __init__(
+        self, replica: Replica, transport: CompressedTransport, outer: OuterUpdate
+    ) -> None:
+        self.replica, self.transport, self.outer = replica, transport, outer
+        self.countdown = 0  # steps until the mean is applied; 0 if nothing is in flight
+        self.drift = self._own_norm = 0.0
+        self._own_delta: Flats = {}
+
+    def send(self, factor: float, final: bool) -> None:
+        replica, outer = self.replica, self.outer
+        replica.compute_delta()
+        self._own_norm = norm(replica.flats.values())
+        if not final:
+            self._own_delta = clone(replica.flats) if outer.needs_own_delta else {}
+            outer.before_send(replica)
+        multiply(replica.flats, factor)
+        outer.launch(replica, self.transport)
+
+    def receive(self) -> Flats:
+        """Wait until `replica.flats` holds the mean; return this rank's delta if it was kept."""
+        mean = self.outer.wait(self.replica)
+        self.drift = max(self._own_norm**2 - mean**2, 0.0) ** 0.5 / mean if mean else 0.0
+        own_delta, self._own_delta, self.countdown = self._own_delta, {}, 0
+        return own_delta
+
+
+class Averaging(LocalMethod):
+    """Event EXCHANGE + 2i sends fragment i, and the next number applies its mean.
+
+    `moments` is as in `LocalSGD`. A callable `outer` creates each fragment's rule: `_from_rule`.
+    """
+
+    writes_weights = True
+    drift = property(lambda self: max((part.drift for part in self._fragments), default=0.0))
+
+    @renamed_arguments(pace="period", rule="outer")
+    def __init__(
+        self,
+        tools: Tools,
+        period: Period,
+        outer: OuterUpdate | Callable[[], Any] = OuterUpdate,
+        parts: int = 1,
+        delay: int = 0,
+        moments: int = 0,
+    ) -> None:
+        self._outers = [_from_rule(outer()) if callable(outer) else outer for _ in range(parts)]
+        self._tools, self._period, self._outer = tools, period, self._outers[0]
+        self._parts, self._delay, self._moments = parts, delay, moments
+        self._blocking = parts == 1 and not delay  # the whole model is averaged at once
+        self._in_place = not callable(outer) and outer.synchronizes and not delay
+        self._fragments: list[Fragment] = []
+        self._rounds = self._age = 0  # the age is the steps of the current round
+        self._full_rounds = self._short_rounds = 0  # of this process
+        self._anchors_equal = self._warned = False
+        self._loaded_anchors: dict[int, torch.Tensor] = {}  # of a state saved within a round
+
+    @property
+    def resumable(self) -> bool:
+        return not self._in_flight()
+
+    def snapshot(self) -> None:
+        tools, params = self._tools, self._tools.params
+        orders = [fragment.replica.indices for fragment in self._fragments]
+        if not orders or self._outer.repartitions:
+            orders = partition(params, self._trainable(), self._parts, tools.shardings)
+        self._outer.prepare(orders)  # frees memory, so it comes first
+        if not self._fragments:
+            pairs = zip(map(self._new_replica, orders), self._outers, strict=True)
+            self._fragments = [
+                Fragment(each, tools.new_transport(), outer) for each, outer in pairs
+            ]
+        if self._outer.repartitions:
+            self._repartition(orders)
+        for fragment in self._fragments:
+            fragment.replica.load_anchors(self._loaded_anchors)
+        self._anchors_equal, self._loaded_anchors = False, {}
+
+    def _trainable(self, known: Iterable[int] = ()) -> list[int]:
+        params = self._tools.params
+        # A fragment would take the outer step of another with the same memory for a local update.
+        return trainable(params, [*known, *(aliases(params) if self._parts > 1 else ())])
+
+    def _repartition(self, orders: Sequence[Sequence[int]]) -> None:
+        """Give each fragment the parameters in `orders`, and only their residuals."""
+        names = [str(index) for index in range(len(self._tools.params))]
+        state: dict[str, torch.Tensor] = {}
+        changed = [fragment.replica.indices for fragment in self._fragments] != list(orders)
+        for fragment in self._fragments if changed else ():  # a state dict may be a copy
+            state |= fragment.transport.residuals.state_dict(names)
+        for fragment, order in zip(self._fragments, orders, strict=True):
+            residuals = fragment.transport.residuals
+            if fragment.replica.indices != order:
+                fragment.replica.release()
+                fragment.replica = self._new_replica(order)
+                residuals.release()
+                residuals.load_state_dict(names, state)
+            residuals.in_place = True  # an exchange of deltas is never rolled back
+            residuals.begin(fragment.replica.arena, adds=False)
+
+    def events(self) -> Iterator[int]:
+        self._age += 1
+        self.in_sync, every = False, self._period.every
+        last_step = self._age >= every
+        for i, fragment in enumerate(self._fragments):
+            if fragment.countdown:
+                fragment.countdown -= 1
+                if fragment.countdown == 0:
+                    yield EXCHANGE + 2 * i + 1
+                elif fragment.countdown == self._delay // 2:
+                    fragment.transport.next_phase()
+        for i in range(self._parts):
+            if self._age == (i + 1) * every // self._parts:
+                yield EXCHANGE + 2 * i
+        self.round_ended = last_step
+
+    def needs_status(self, event: int) -> bool:
+        return (event - EXCHANGE) % 2 == 0
+
+    def run(self, event: int, summary: Summary | None) -> None:
+        i, applies = divmod(event - EXCHANGE, 2)
+        fragment = self._fragments[i]
+        if applies:
+            self._apply(fragment)
+            return
+        self._prepare_anchors()
+        start = time.perf_counter()
+        fragment.send(self._factor(summary or Summary()), final=False)
+        if self._delay:
+            fragment.countdown = self._delay
+            fragment.transport.continue_in_background()
+        else:
+            self._apply(fragment)
+            self.exchange_seconds = time.perf_counter() - start
+        if i == self._parts - 1:
+            self._end_round(summary or Summary())
+
+    def finish(self, summary: Summary) -> None:
+        if self._outer.finishes_with_mean:
+            for fragment in self._in_flight():  # the replicas still contain these deltas
+                fragment.receive()
+            self._tools.meter.send(self._tools.average_model(self._tools.params), 2)
+        else:
+            self._send_all(summary)
+        self._short_rounds += self._age > 0 or self._outer.finishes_with_mean
+        self.in_sync, self._age = True, 0
+        self._check_short_rounds()
+
+    def _send_all(self, summary: Summary) -> None:
+        for fragment in self._in_flight():
+            self._apply(fragment)
+        self._prepare_anchors()
+        for fragment in self._fragments:
+            fragment.send(self._factor(summary), final=True)
+        for fragment in self._fragments:
+            fragment.receive()
+            fragment.outer.finish(fragment.replica)
+
+    def _check_short_rounds(self) -> None:
+        short, total = self._short_rounds, self._short_rounds + self._full_rounds
+        if self._warned or self._tools.comm.rank or short < max(SHORT_ROUNDS, SHORT_SHARE * total):
+            return
+        self._warned, every = True, self._period.every
+        when = f"every {total // short * every} steps, or another multiple of every={every}"
+        if self._outer.finishes_with_mean and self._delay:  # a fragment is always in flight
+            when = "less often"
+        warn(
+            f"saves, snapshots or synchronize() have cut {short} of {total} rounds of local steps "
+            f"short, which changes what is trained: save {when}, and evaluate inside "
+            "averaged_model()"
+        )
+
+    def gather_state(self) -> None:
+        self._outer.gather_state([fragment.replica for fragment in self._fragments])
+
+    def state_dict(self) -> dict[str, Any]:
+        state = {"pace": self._period.state_dict(), "rounds": self._rounds}
+        if not self.in_sync:
+            state["age"] = self._age
+            state["anchors"] = self._loaded_anchors or dict(
+                item for part in self._fragments for item in part.replica.anchors_by_index().items()
+            )
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for fragment in self._in_flight():
+            fragment.receive()
+        self._period.load_state_dict(state.get("pace", {}))
+        self._rounds = state.get("rounds", 0)
+        self._age = min(state.get("age", 0), self._period.every - 1)  # the period may be shorter
+        self._loaded_anchors, self.in_sync = state.get("anchors", {}), "age" not in state
+
+    def _new_replica(self, order: Sequence[int]) -> Replica:
+        tools = self._tools
+        return Replica(tools.params, tools.codecs, order, self._in_place, shardings=tools.shardings)
+
+    def _in_flight(self) -> list[Fragment]:
+        return [fragment for fragment in self._fragments if fragment.countdown]
+
+    def _prepare_anchors(self) -> None:
+        """Make the anchors equal, and add unfrozen parameters to the last fragment. Collective."""
+        tools, replicas = self._tools, [fragment.replica for fragment in self._fragments]
+        if not self._anchors_equal:  # a forward pass may have changed weights on each rank
+            tools.meter.send(broadcast_anchors(replicas, tools.comm), 1)
+            self._anchors_equal = True
+        new = self._trainable(i for replica in replicas for i in replica.indices)
+        regroups = bool(new) and not self._in_flight()
+        self._outer.before_exchange(regroups)
+        if regroups:
+            for group in by_sharding(new, tools.shardings):
+                tools.meter.send(average_tensors([tools.params[i] for i in group], tools.comm), 2)
+            replica = self._new_replica(replicas[-1].indices + new)
+            replica.load_anchors(replicas[-1].anchors_by_index())
+            replicas[-1].release()
+            self._fragments[-1].replica = replica
+
+    def _apply(self, fragment: Fragment) -> None:
+        fragment.outer.apply(fragment.replica, fragment.receive())
+        self.in_sync = fragment.outer.synchronizes and self._blocking
+
+    def _end_round(self, summary: Summary) -> None:
+        tools = self._tools
+        self._period.end_round(summary)
+        self._age = 0  # also on ranks that are out of batches
+        self._rounds += 1
+        self._full_rounds += 1
+        if self._moments and self._rounds % self._moments == 0:
+            tools.meter.send(average_optimizer_state(tools.optimizer, tools.comm), 2)
+
+    def _factor(self, summary: Summary) -> float:
+        """Return the factor that leaves ranks without a batch in this round out of the mean."""
+        size = self._tools.comm.size
+        return size / summary.updated if self._blocking and summary.updated else 1.0

@@ -1,0 +1,333 @@
+"""The round logic of all synchronizers whose ranks take local steps.
+
+After each step, a `LocalMethod` yields the events that are due, and `LocalRounds` runs them on all
+ranks. An event is a number, so that a rank without batches can take part; see `rank_status`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.synchronizers.inner.grad_scaler import LossScale
+from mpitrain.synchronizers.inner.inner_settings import InnerSettings
+from mpitrain.synchronizers.inner.master_weights import on_master_weights
+from mpitrain.synchronizers.inner.optimizer_state import StateCoverage, UserOptions
+from mpitrain.synchronizers.local_steps.rank_status import (
+    END_ROUND,
+    FINISH,
+    IDLE,
+    RankStatus,
+    StatusExchange,
+    Summary,
+    next_event,
+    partly_finished,
+)
+from mpitrain.synchronizers.rounds import Rounds, Tools
+from mpitrain.utils.user_code import warn
+
+if TYPE_CHECKING:
+    from mpitrain.synchronizers.asynchronous.background import BackgroundThread
+
+NOTICE_SECONDS = 120.0  # batch systems signal their time limit only a few minutes ahead
+LONG_ROUND = 0.1  # rounds longer than this fraction of the timeout extend it
+Closure = Callable[[], Any] | None
+Step = Callable[[Closure], Any]  # the step() of the wrapped optimizer
+
+
+class LocalMethod(ABC):
+    """The part of the round logic that differs between synchronizers."""
+
+    in_sync = True  # all ranks have the same model, and nothing is in flight
+    replicas_equal = False  # they have the same model even while something is in flight
+    lockstep = True  # all ranks run an event in the same step
+    writes_weights = False  # to `Tools.params`, in `run` and `finish`, without the optimizer
+    round_ended = False  # with the last step
+    exchange_seconds = 0.0  # of the last exchange
+    drift = 0.0
+    background: BackgroundThread | None = None
+
+    @property
+    def resumable(self) -> bool:
+        return self.in_sync
+
+    def snapshot(self) -> None:  # noqa: B027
+        """Record the parameters, which are equal on all ranks, before the first local step."""
+
+    def update(self, step: Step, closure: Closure) -> Any:
+        """Update the parameters, and return the result of the optimizer's step(). Local."""
+        return step(closure)
+
+    @abstractmethod
+    def events(self) -> Iterable[int]:
+        """Yield the events that are due after a step; each is run before the next is yielded."""
+
+    def needs_status(self, event: int) -> bool:
+        return True
+
+    def run(self, event: int, summary: Summary | None) -> None:  # noqa: B027
+        """Run `event`. Collective."""
+
+    @abstractmethod
+    def finish(self, summary: Summary) -> None:
+        """Complete what is in flight, and give all ranks the same model. Collective."""
+
+    def gather_state(self) -> None:  # noqa: B027
+        """Make sharded state whole. `snapshot` is called before the next step. Collective."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the checkpoint state, except that of `Tools.register_state`. Local."""
+        return {}
+
+    @abstractmethod
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Resume with other parameters, and discard what is in flight."""
+
+
+class LocalRounds(Rounds):
+    """Averages gradients for `start` steps, then follows `method`. `loss` is as in `LocalSGD`."""
+
+    level = property(lambda self: self._method.in_sync or self._method.replicas_equal)
+    uneven = property(lambda self: self._joining or self.clerk is not None)
+    resumable = property(lambda self: self._method.resumable)
+    drift = property(lambda self: self._method.drift)
+    clerk = property(lambda self: self._method.background if self.local else None)
+    replaces_step = property(lambda self: type(self._method).update is not LocalMethod.update)
+
+    def __init__(
+        self,
+        tools: Tools,
+        method: LocalMethod,
+        start: int = 0,
+        loss: Callable[[], float] | None = None,
+    ) -> None:
+        self.local = start == 0
+        self.user_options = UserOptions(tools.optimizer)
+        self.settings: InnerSettings | None = None  # replace the optimizer's own in each update
+        self._tools, self._method, self._start = tools, method, start
+        self._loss = loss or (lambda: 0.0)
+        self._loss_scale = LossScale(tools.scheduler_sync)
+        self._status = StatusExchange(
+            tools.open_channel("meetings"), tools.comm.rank, tools.comm.size
+        )
+        self._steps = self._steps_since_event = 0
+        self._step_seconds, self._event_time = 0.0, time.perf_counter()
+        self._has_snapshot = self._joining = self._warned = False
+        self.extended_timeout = contextlib.ExitStack()
+        self.checksum, self.checksums_differ = 0, False  # sent with the status; see `DriftCheck`
+        self._coverage = StateCoverage(None if self.replaces_step else tools.optimizer)
+
+    def begin(self) -> None:
+        if self.local and not self._has_snapshot:
+            self._call(self._method.snapshot)
+            self._has_snapshot = True
+
+    def update(self, step: Step, closure: Closure, attributes: dict[str, Any]) -> Any:
+        """Run the method's update. `attributes` are the optimizer's, which a GradScaler sets."""
+        self.begin()
+        with self.user_options.around_step():
+            finite = self._loss_scale.unscale(self._tools.params, attributes)
+            if not finite:
+                return None
+            try:
+                return self._method.update(step, self.convert_settings(closure))
+            finally:
+                self.restore_settings()
+
+    def convert_settings(self, closure: Closure) -> Closure:
+        """Apply `settings` for one update, and return the closure to step with. Local."""
+        return self.settings.begin(closure) if self.settings else closure
+
+    def restore_settings(self, after_update: bool = True) -> None:
+        if after_update:
+            self._coverage.after_update()
+        if self.settings:
+            self.settings.restore(after_update)
+
+    def step(self) -> bool:
+        self._steps += 1
+        if not self.local:
+            if self._steps >= self._start and not self.stays:
+                self._set_local(True)
+                if self.clerk is not None:
+                    self.clerk.steps = 1
+            return True
+        self._steps_since_event += 1
+        for event in self._method.events():
+            self._run(event)
+        if self._method.round_ended:
+            if self.uneven and partly_finished(self._gather(END_ROUND)):
+                return False  # the others wait until this rank has also ended its loop
+            self._sync_buffers()
+        return self._method.round_ended
+
+    def finish(self) -> None:
+        self.restore_settings(
+            after_update=False
+        )  # under DDP, no hook runs after a step that raised
+        # A state from within a round may just have been loaded, or only other ranks have stepped.
+        if not self._method.in_sync or self.uneven:
+            self.begin()
+        if self.local and (self.uneven or self._has_snapshot and not self._method.in_sync):
+            while partly_finished(summary := self._gather(FINISH)):
+                pass
+            self._finish(summary)
+        else:
+            self._leave_round()
+
+    def before_join(self) -> None:
+        """Begin local steps if `start` was reached within an earlier `join`."""
+        due = not self.local and self._steps >= self._start and not self.stays
+        if due and self._method.lockstep:  # otherwise `join` would refuse them
+            self._set_local(True)
+
+    @contextlib.contextmanager
+    def join(self, word: Callable[[], object]) -> Iterator[None]:
+        if not self._method.lockstep:
+            raise UsageError(
+                "opt.join() does not work with Gossip(waits=False), because a rank without batches "
+                "needs the others to be at the same exchange; leave out waits"
+            )
+        self._joining = True
+        try:
+            yield
+            if self.local:
+                self.begin()
+                self._shadow(word)
+        finally:
+            self._joining = False
+
+    def state(self) -> dict[str, Any]:
+        return {"steps": self._steps, "way": self._method.state_dict()}
+
+    def load(self, state: dict[str, Any]) -> None:
+        self._steps, self._has_snapshot = state.get("steps", self._steps), False
+        self._method.load_state_dict(state.get("way", {}))
+        if self.local != (self._steps >= self._start):
+            self.extended_timeout.close()
+            self._set_local(not self.local)
+
+    def _set_local(self, local: bool) -> None:
+        self.local = local
+        self._steps_since_event, self._event_time = 0, time.perf_counter()
+        self._tools.reduce_gradients(not local)
+
+    def _call(self, function: Callable[..., None], *args: object) -> None:
+        with on_master_weights(self._tools) if self._method.writes_weights else nullcontext():
+            function(*args)
+
+    def _run(self, event: int) -> None:
+        gather = self.uneven or self._method.needs_status(event)
+        self._call(self._method.run, event, self._gather(event) if gather else None)
+        self._check_round_time()
+
+    def _gather(self, event: int) -> Summary:
+        """Announce `event`, and return the summary of all ranks. Collective."""
+        method, background = self._method, self.clerk
+        self.extended_timeout.close()
+        if self._steps_since_event:
+            self._step_seconds = (time.perf_counter() - self._event_time) / self._steps_since_event
+        if background is not None:
+            background.stop(done=event == IDLE)
+        progress = event, event != IDLE, not method.in_sync, self._steps, float(self._loss())
+        timing = self._step_seconds, method.exchange_seconds
+        checksums = self.checksum, *self._coverage.checksums()
+        own = RankStatus(*progress, *timing, *self._loss_scale.status(), *checksums)
+        summary = self._status.summarize(own, background is not None)
+        self._loss_scale.align(summary)
+        self.checksums_differ = summary.checksums_differ
+        if summary.divided_optimizer:
+            self._coverage = StateCoverage(None)
+            if self._tools.comm.rank == 0:
+                warn(
+                    "the optimizer divides its state among the ranks, so with local steps each "
+                    "parameter learns from the data of one rank only: use an optimizer that "
+                    "updates all parameters on every rank, such as torch.optim.Muon",
+                    ResultWarning,
+                )
+        if background is not None and next_event(summary) == END_ROUND:
+            background.start()
+        return summary
+
+    def _check_round_time(self) -> None:
+        seconds, comm = self._steps_since_event * self._step_seconds, self._tools.comm
+        if seconds > LONG_ROUND * comm.timeout:  # a late rank is then not a failed rank
+            self.extended_timeout.enter_context(comm.announce("a round of local steps"))
+        if seconds > NOTICE_SECONDS and comm.rank == 0 and not self._warned:
+            self._warned = True
+            warn(
+                f"a round of local steps takes {seconds:.0f} s, and a request to save and stop "
+                "takes effect only at its end: if the batch system gives less notice before its "
+                "time limit, take shorter rounds",
+                stacklevel=6,
+            )
+        self._steps_since_event, self._event_time = 0, time.perf_counter()
+
+    def _finish(self, summary: Summary) -> None:
+        self._steps = summary.max_steps
+        if summary.updated:
+            self._call(self._method.finish, summary)
+            self._sync_buffers()
+        self._leave_round()
+        self._check_round_time()
+
+    def _leave_round(self) -> None:
+        self._method.gather_state()
+        self._has_snapshot = False  # what the program does to the model next is not a local step
+
+    def _sync_buffers(self) -> None:
+        self._tools.buffers.synchronize()  # the new parameters invalidate every autograd graph
+
+    def _shadow(self, control: Callable[[], object]) -> None:
+        """Take part in the other ranks' events without training, until all are out of batches."""
+        while (event := next_event(summary := self._gather(IDLE))) != IDLE:
+            if partly_finished(summary):
+                continue
+            if event == FINISH:
+                self._finish(summary)
+                self.begin()
+            elif event == END_ROUND:
+                self._sync_buffers()
+                control()
+            else:
+                self._call(self._method.run, event, summary)
+        self._finish(summary)
+
+
+class UnsyncedWarning:
+    """A model hook that warns once if a replica is evaluated within a round.
+
+    It cannot end the round, because often only one rank evaluates. Pickled models refer to the
+    names `evaluated`, `saved` and `rounds`; copies do not warn.
+    """
+
+    def __init__(self, rounds: Any, owner: str = "opt") -> None:
+        """`rounds.level` says whether all ranks have the same model."""
+        text = (
+            "the program evaluates the model of one rank, which has taken local steps since the "
+            f"last synchronization: do it on all ranks inside `with {owner}.averaged_model():`, "
+            f"or call {owner}.synchronize() on all ranks first"
+        )
+        # The compiler calls it while tracing; with fullgraph=True it would refuse a warning.
+        self._warn = torch.compiler.assume_constant_result(lambda: warn(text, ResultWarning))
+        self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
+
+    def evaluated(self, module: torch.nn.Module, args: object) -> None:
+        rounds = None if self.rounds is None or module.training else self.rounds()
+        if rounds is not None and not rounds.level:
+            self.rounds = None
+            self._warn()
+
+    def saved(self, *args: object) -> None:
+        """Do nothing: reading `state_dict()` is no sign of a save."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"rounds": None}

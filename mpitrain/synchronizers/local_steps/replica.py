@@ -1,0 +1,312 @@
+"""A rank's parameters as flat tensors, and their delta from a point that all ranks share.
+
+That point is the anchor. Deltas are laid out in parts like gradients, so any compressor can encode
+them. Anchors and deltas are each a copy of the parameters, in float32 where those have 16 bits. If
+the rank does not train while its delta is sent, one copy serves for both (`in_place`):
+
+                   training       exchange
+    parameters     parameters     anchors
+    flats          anchors        delta
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+from zlib import crc32
+
+import torch
+
+from mpitrain._compat import renamed_members
+from mpitrain.comm.replicas import compare
+from mpitrain.compressors import Compressor
+from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
+from mpitrain.errors import UsageError
+from mpitrain.gradients.arena import Arena, Part, nbytes_of
+from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.utils.dtensors import by_sharding, shard_of
+from mpitrain.utils.protocols import Comm
+from mpitrain.utils.subclasses import address_of, has_only_codes
+
+PART_BYTES = 25 << 20  # the most that is sent at once
+CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
+Flats = dict[Any, torch.Tensor]  # laid out like `Arena.flats`
+
+
+@renamed_members(
+    "settle=apply_delta advance=advance_anchors shift=add_to_params hold=set_anchors "
+    "back=reset_to_anchors read=read_params write=write_params measure=compute_delta"
+)
+class Replica:
+    """The `params` whose indices are in `order`, their anchors, and the work buffer `flats`."""
+
+    def __init__(
+        self,
+        params: Sequence[torch.Tensor],
+        codes: Mapping[int, Compressor],
+        order: Sequence[int],
+        in_place: bool = False,
+        part_bytes: int = PART_BYTES,
+        shardings: Sequence[int] = (),
+    ) -> None:
+        self.indices = list(order)
+        self.all_params, self._shardings = params, shardings
+        self._codes, self._in_place, self._part_bytes = codes, in_place, part_bytes
+        self._allocate()
+
+    @property
+    def params(self) -> list[torch.Tensor]:
+        """They are looked up anew, because master weights may stand in for them."""
+        return [self.all_params[i] for i in self.indices]
+
+    @property
+    def _low_precision(self) -> bool:
+        return any(param.dtype in ACCUMULATION_DTYPES for param in self.params)
+
+    def _allocate(self) -> None:
+        check_averageable(self.params)  # it may have been unfrozen
+        templates = dict(zip(self.indices, map(_widened, self.params), strict=True))
+        self.arena: Any = Arena(
+            templates, self.indices, self._part_bytes, codes=self._codes, shardings=self._shardings
+        )
+        self.flats: Flats = self.arena.flats
+        self.anchors: Flats = {}
+        self._views = [slot.view for slot in self.arena.slots]
+        self._anchor_views: list[torch.Tensor] = []
+        self._swapped = False  # the parameters hold the anchors; an error may leave them so
+        for slot, param in zip(self.arena.slots, self.params, strict=True):
+            slot.param = param  # frees the template
+
+    def release(self) -> None:
+        """Give up all memory. `set_anchors` allocates it again."""
+        for bucket in self.arena.buckets:  # their reference cycles would wait for the collector
+            bucket.slots, bucket.parts = [], []
+        self.arena, self.flats, self.anchors = None, {}, {}
+        self._views, self._anchor_views = [], []
+
+    def zeros(self) -> Flats:
+        return {kind: torch.zeros_like(flat) for kind, flat in self.flats.items()}
+
+    def views_of(self, flats: Flats) -> list[torch.Tensor]:
+        """Return a view of `flats` for each parameter."""
+        return [
+            torch.as_strided(flats[kind], view.size(), view.stride(), view.storage_offset())
+            for kind, view in zip(self.arena.kinds, self._views, strict=True)
+        ]
+
+    def frozen(self) -> list[torch.Tensor]:
+        """Return the views of `flats` whose parameters are frozen, for users' outer updates."""
+        return [slot.view for slot in self.arena.slots if not slot.param.requires_grad]
+
+    def anchors_by_index(self) -> dict[int, torch.Tensor]:
+        anchors = [param.detach() for param in self.params] if self._swapped else self._anchor_views
+        return dict(zip(self.indices, anchors, strict=True))
+
+    def set_anchors(self) -> None:
+        """Copy the parameters, which are equal on all ranks, to the anchors."""
+        if self.arena is None:
+            self._allocate()
+        if not self.anchors:
+            self.anchors = self.flats if self._in_place else self.zeros()
+            self._anchor_views = self.views_of(self.anchors)
+        _foreach(torch._foreach_copy_, self._anchor_views, self.params)
+        self._swapped = False
+
+    @torch.no_grad()
+    def load_anchors(self, anchors: Mapping[int, torch.Tensor]) -> None:
+        """Take `anchors`, and the parameter itself where its anchor is missing."""
+        self.set_anchors()
+        for index, anchor in self.anchors_by_index().items():
+            if index in anchors:
+                anchor.copy_(anchors[index])
+
+    def reset_to_anchors(self) -> None:
+        _foreach(torch._foreach_copy_, self.params, self._anchor_views)
+
+    def read_params(self) -> None:
+        _foreach(torch._foreach_copy_, self._views, self.params)
+
+    def write_params(self) -> None:
+        _foreach(torch._foreach_copy_, self.params, self._views)
+
+    @torch.no_grad()
+    def compute_delta(self) -> None:
+        """Write parameters - anchors to `flats`. If in place, `apply_delta` must follow."""
+        if self._in_place:  # of parameters that share memory, only the first gets a delta
+            if self._swapped:
+                self.set_anchors()
+            self._swapped = True
+            for param, view in zip(self.params, self._views, strict=True):
+                for values, anchor in zip(_in_cache(param), _in_cache(view), strict=True):
+                    delta = values - anchor
+                    values.copy_(anchor)
+                    anchor.copy_(delta)
+        else:
+            self.read_params()
+            _foreach(torch._foreach_sub_, self._views, self._anchor_views)
+        for slot, param in zip(self.arena.slots, self.params, strict=True):
+            slot.param = param  # a stand-in has the `requires_grad` of its own exchange
+            slot.used = param.requires_grad or bool(slot.view.any())  # else its residual is kept
+
+    def advance_anchors(self) -> None:
+        """Add `flats` to the anchors."""
+        _foreach(torch._foreach_add_, self._anchor_views, self._views)
+
+    def apply_delta(self, mixing: float = 0.0) -> None:
+        """Advance the anchors and move the parameters there, but for the fraction `mixing`."""
+        if self._in_place:
+            _foreach(torch._foreach_add_, self.params, self._views)
+            self.set_anchors()
+            return
+        self.advance_anchors()
+        if mixing:
+            self.read_params()
+            _foreach(torch._foreach_lerp_, self._views, self._anchor_views, 1 - mixing)
+            self.write_params()
+        else:
+            self.reset_to_anchors()
+            if self._low_precision:
+                self.set_anchors()
+
+    @torch.no_grad()
+    def add_to_params(self, flats: Flats, factor: float) -> None:
+        """Add `factor * flats` to the parameters; only once where they share memory."""
+        params = {address_of(param): param for param in self.params}
+        views = {address_of(p): v for p, v in zip(self.params, self.views_of(flats), strict=True)}
+        if self._low_precision:
+            for address, view in views.items():  # rounds only once
+                params[address].copy_(params[address].to(view.dtype).add_(view, alpha=factor))
+        elif params:
+            torch._foreach_add_([*params.values()], [*views.values()], alpha=factor)
+
+
+def check_averageable(params: Iterable[torch.Tensor]) -> None:
+    """Raise UsageError for a trained parameter that is stored as quantized codes."""
+    for param in params:
+        if param.requires_grad and has_only_codes(shard := shard_of(param)):
+            raise UsageError(
+                f"a trained parameter of shape {tuple(param.shape)} is a {type(shard).__name__}, "
+                "and a synchronizer cannot average quantized codes: freeze it and train adapters, "
+                "or use compressor='int8' instead"
+            )
+
+
+def wide_dtype(param: torch.Tensor) -> torch.dtype:
+    return ACCUMULATION_DTYPES.get(param.dtype, param.dtype)
+
+
+def _widened(param: torch.Tensor) -> torch.Tensor:
+    dtype = wide_dtype(param)
+    return param if dtype == param.dtype else torch.empty_like(param, dtype=dtype)
+
+
+def _in_cache(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+    """Split a large CPU tensor by rows."""
+    if tensor.numel() <= CACHE_CHUNK or not tensor.is_cpu:
+        return (tensor,)
+    return tensor.split(max(1, CACHE_CHUNK * len(tensor) // tensor.numel()))
+
+
+def flat_offsets(
+    params: Sequence[torch.Tensor], order: Sequence[int]
+) -> dict[tuple[torch.dtype, torch.device], tuple[dict[int, int], int]]:
+    """Return the offsets by parameter index, and the length, of each flat of a `Replica`.
+
+    It allocates nothing, and holds only without a compressor.
+    """
+    layout: dict[tuple[torch.dtype, torch.device], tuple[dict[int, int], int]] = {}
+    for index in order:
+        param, dtype = params[index], wide_dtype(params[index])
+        offsets, end = layout.get((dtype, param.device), ({}, 0))
+        offsets[index] = end
+        nbytes = nbytes_of(torch.empty(param.numel(), dtype=dtype, device="meta"))
+        layout[dtype, param.device] = offsets, end + nbytes // dtype.itemsize
+    return layout
+
+
+def broadcast_anchors(replicas: Sequence[Replica], comm: Comm) -> int:
+    """Copy rank 0's anchors to all ranks, without a temporary copy; return the bytes. Collective.
+
+    The ranks first compare checksums, and equal anchors are not sent.
+    """
+    flats = [flat for replica in replicas for flat in replica.anchors.values() if flat.numel()]
+    layout = [f"{flat.numel()} of {flat.dtype}" for flat in flats]
+    compare([("the number of trained elements", ", ".join(layout))], comm)
+    blocks = [block for flat in flats for block in flat.split(PART_BYTES // flat.element_size())]
+    if comm.size == 1 or len(set(comm.all_gather_object(_checksum(blocks)))) == 1:
+        return 0
+    for block in blocks:
+        comm.broadcast(block, 0)
+    return sum(block.nbytes for block in blocks)
+
+
+def _checksum(blocks: Iterable[torch.Tensor]) -> int:
+    checksum = 0
+    for block in blocks:
+        checksum = crc32(block.view(torch.uint8).cpu().numpy().data, checksum)
+    return checksum
+
+
+@torch.no_grad()
+def _foreach(operation: Callable[..., object], tensors: list[torch.Tensor], *args: object) -> None:
+    if tensors:  # empty while all parameters are frozen, which torch refuses
+        operation(tensors, *args)
+
+
+def clone(flats: Flats) -> Flats:
+    return {kind: flat.clone() for kind, flat in flats.items()}
+
+
+def multiply(flats: Flats, factor: float) -> None:
+    for flat in flats.values() if factor != 1 else ():
+        flat.mul_(factor)
+
+
+def launch(transport: CompressedTransport, arena: Arena, parts: Iterable[Part]) -> None:
+    """Launch the all-reduce of `parts`, which are laid out like `arena`. Collective."""
+    transport.begin(arena, False)
+    for part in parts:
+        part.work = transport.start(part)
+    transport.residuals.commit()
+
+
+def wait(parts: Iterable[Part]) -> None:
+    for part in parts:
+        part.work.wait(block=True)
+        part.work = None
+
+
+def trainable(params: Sequence[torch.Tensor], known: Iterable[int] = ()) -> list[int]:
+    """Return the indices of the parameters that are neither frozen nor in `known`."""
+    skip = set(known)
+    return [
+        i
+        for i, param in enumerate(params)
+        if param.requires_grad
+        and i not in skip
+        and (param.is_floating_point() or param.is_complex())
+    ]
+
+
+def aliases(params: Sequence[torch.Tensor]) -> set[int]:
+    """Return the indices of the trainable parameters that have the memory of an earlier one."""
+    indices = [i for i in trainable(params) if params[i].numel()]
+    first = {(address_of(params[i]), params[i].numel()): i for i in reversed(indices)}
+    return set(indices) - set(first.values())
+
+
+def partition(
+    params: Sequence[torch.Tensor], order: Sequence[int], count: int, shardings: Sequence[int] = ()
+) -> list[list[int]]:
+    """Split `order` into `count` lists of about equal bytes, each in the given order.
+
+    The largest parameter goes first, to the smallest list. That separates neighbouring layers, as
+    Streaming DiLoCo recommends.
+    """
+    groups: list[list[int]] = [[] for _ in range(count)]
+    for indices in by_sharding(order, shardings):
+        nbytes = [0] * count
+        for index in sorted(indices, key=lambda i: -params[i].nbytes):
+            smallest = nbytes.index(min(nbytes))
+            groups[smallest].append(index)
+            nbytes[smallest] += params[index].nbytes
+    places = {index: place for place, index in enumerate(order)}
+    return [sorted(group, key=places.__getitem__) for group in groups]

@@ -1,0 +1,160 @@
+"""DiLoCo: local steps, then an outer optimizer step on the mean parameter delta."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import inf
+
+import torch
+
+from mpitrain._compat import renamed_members
+from mpitrain.gradients.arena import flat_view
+from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
+from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentum
+from mpitrain.synchronizers.local_steps.replica import Flats, Replica
+from mpitrain.synchronizers.local_steps.shards import Shards
+from mpitrain.synchronizers.methods import checks
+from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
+from mpitrain.synchronizers.transports.compressed import CompressedTransport
+
+
+@renamed_members("keeps=state_kinds")
+@dataclass(frozen=True)
+class DiLoCo:
+    """Take many local steps, then an outer SGD step along the mean parameter delta.
+
+    The defaults suit runs of many rounds: they lengthen a steady delta up to 7 times, and lose to
+    plain averaging in a few rounds. For short runs, use `lr=1, momentum=0.3`, or `LocalSGD`.
+
+    `lr=1, momentum=0` is LocalSGD. `lr=1, nesterov=False` is SlowMo with `momentum=0.5`, and BMUF
+    with `momentum=1 - 1/ranks`. A single rank also takes the outer step. Memory: a copy of the
+    parameters, another with `delay`, and the outer momentum. Sources: Douillard et al., DiLoCo
+    (arXiv 2311.08105); Streaming DiLoCo (2501.18512).
+
+    Args:
+        every: Steps per round. Lower it if the losses of the ranks diverge.
+        lr: Outer learning rate. Lower it if the loss jumps after a round.
+        momentum: Outer momentum.
+        nesterov: False for plain momentum.
+        start: Initial steps that average gradients.
+        fragments: Send the parameters in this many parts, spread over the round, to lower the peak
+            bandwidth (Streaming DiLoCo). It must divide `every`.
+        delay: Steps that training continues while a fragment is in flight.
+        mixing: With `delay`, the fraction of its own parameters that each rank keeps.
+        between: "nodes" or a `SharedRun`; see `LocalSGD`.
+        shard_state: Each rank holds only 1/ranks of the outer momentum, also in its `state_dict()`,
+            until `synchronize()` or a save gathers it. It has no effect with a compressor or
+            `delay`.
+
+    Raises:
+        UsageError: If an option is invalid.
+
+    Example:
+        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.DiLoCo(every=100))`
+    """
+
+    every: int = 100
+    lr: float = 0.7
+    momentum: float = 0.9
+    nesterov: bool = True
+    start: int = 0
+    fragments: int = 1
+    delay: int = 0
+    mixing: float = 0.0
+    between: str | JobGroup = "ranks"
+    shard_state: bool = False
+
+    def __post_init__(self) -> None:
+        checks.steps(self, every=1, start=0, fragments=1, delay=0)
+        checks.between_nodes(self)
+        checks.in_range(self, lr=(0, inf), momentum=(0, 1), mixing=(0, 1))
+        if not isinstance(self.shard_state, bool):
+            raise checks.option_error(self, "shard_state", "give True or False")
+        interval, rest = divmod(self.every, self.fragments)
+        if rest:
+            example = (interval + 1) * self.fragments
+            advice = f"give a multiple of fragments={self.fragments}, such as {example}"
+            raise checks.option_error(self, "every", advice)
+        if self.delay > (longest := min(interval, self.every - 1)):
+            advice = f"give at most {longest}, so that a fragment arrives before the next is sent"
+            raise checks.option_error(self, "delay", advice)
+        if self.mixing and not self.delay:
+            advice = "it applies to the steps made during the delay; give delay, too, such as 1"
+            raise checks.option_error(self, "mixing", advice)
+
+    @property
+    def state_kinds(self) -> tuple[str, ...]:
+        return ("moves", KIND) if self.momentum else ("moves",)
+
+    @property
+    def background_exchange(self) -> bool:
+        return self.delay == 1
+
+    def rounds(self, tools: Tools) -> Rounds:
+        outer = OuterSGD(self, tools)
+        method = Averaging(tools, Period(self.every), outer, self.fragments, self.delay)
+        return LocalRounds(tools, method, self.start)
+
+
+class OuterSGD(OuterUpdate):
+    """For the mean delta d: v = momentum * v + d, and the step is lr * (d + momentum * v)."""
+
+    def __init__(self, options: DiLoCo, tools: Tools) -> None:
+        self._options = options
+        # The all-gather of a sharded step could be neither compressed nor hidden by the delay.
+        sharded = options.shard_state and options.momentum and not (tools.codecs or options.delay)
+        self._shards = Shards(tools) if sharded and tools.comm.size > 1 else None
+        self._velocity = OuterMomentum(tools.params, tools.comm, self._shards)
+        if options.momentum:
+            tools.register_state(KIND, self._velocity)
+
+    def prepare(self, orders: Sequence[Sequence[int]]) -> None:
+        self._velocity.split(orders)
+
+    def before_exchange(self, regroups: bool) -> None:
+        if regroups:  # the bounds of the shards move
+            self._velocity.merge()
+        else:
+            self._velocity.complete()
+
+    def launch(self, replica: Replica, transport: CompressedTransport) -> None:
+        if self._shards is None:
+            super().launch(replica, transport)
+        else:
+            self._shards.reduce_scatter(replica.flats)
+
+    def wait(self, replica: Replica) -> float:
+        return super().wait(replica) if self._shards is None else self._shards.norm(replica.flats)
+
+    def apply(self, replica: Replica, own_delta: Flats) -> None:
+        self._compute_step(replica)
+        replica.apply_delta(self._options.mixing)
+
+    def finish(self, replica: Replica) -> None:
+        self._compute_step(replica)
+        replica.apply_delta()
+
+    def gather_state(self, replicas: Sequence[Replica]) -> None:
+        self._velocity.gather(replicas)
+
+    @torch.no_grad()
+    def _compute_step(self, replica: Replica) -> None:
+        """Replace the mean delta by the outer step. Frozen parameters keep the mean."""
+        lr, momentum, slots = self._options.lr, self._options.momentum, replica.arena.slots
+        if not momentum:
+            for slot in slots:
+                if lr != 1 and slot.param.requires_grad:
+                    slot.view.mul_(lr)
+            return
+        for slot, pieces in zip(slots, self._velocity.pieces(replica.indices), strict=True):
+            for where, velocity in pieces:
+                delta = flat_view(slot.view)[where]
+                torch.add(delta, velocity, alpha=momentum, out=velocity)
+                if not slot.param.requires_grad:
+                    continue
+                if self._options.nesterov:
+                    delta.add_(velocity, alpha=momentum).mul_(lr)
+                else:
+                    torch.mul(velocity, lr, out=delta)
+        if self._shards is not None:
+            self._shards.all_gather(replica.flats, "outer step")

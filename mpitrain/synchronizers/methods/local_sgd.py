@@ -1,0 +1,73 @@
+"""Local SGD: ranks take several local steps, then average their models."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from mpitrain.errors import UsageError
+from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
+from mpitrain.synchronizers.methods import checks
+from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
+
+
+@dataclass(frozen=True)
+class LocalSGD:
+    """Average the parameters every few steps instead of the gradients in every step.
+
+    Sources: Stich, Local SGD converges fast and communicates little (ICLR 2019); for `start`, Lin
+    et al., Don't use large mini-batches, use local SGD (ICLR 2020); for `grow`, Spiridonoff et al.
+    (2021); for `loss`, Wang and Joshi, Adaptive communication strategies (arXiv 1810.08313).
+
+    Args:
+        every: Steps per round; traffic and waiting fall to 1/every. With longer rounds the replicas
+            drift further and training needs more samples. 8 is conservative.
+        start: Initial steps that average gradients (post-local SGD).
+        grow: Steps added to each successive round.
+        waiting: Choose the period so that communication takes this fraction of the time, such as
+            0.1. The first rounds have `every` steps and are timed.
+        loss: A function that returns the latest loss. Rounds shorten as it falls (AdaComm).
+        moments: Also average the optimizer state every this many rounds; 0 for only at a save.
+        between: "nodes" averages gradients within each node in every step, and parameters between
+            nodes in every round. Use it for fast nodes on a slow network. A `SharedRun` does the
+            same for whole jobs.
+
+    Raises:
+        UsageError: If an option is invalid, or several of `grow`, `waiting` and `loss` are set.
+
+    Example:
+        `mt.DistributedOptimizer(optimizer, model, synchronizer=mt.LocalSGD(every=16))`
+    """
+
+    every: int = 8
+    start: int = 0
+    grow: int = 0
+    waiting: float | None = None
+    loss: Callable[[], float] | None = field(default=None, repr=False)
+    moments: int = 0
+    between: str | JobGroup = "ranks"
+
+    def __post_init__(self) -> None:
+        checks.steps(self, every=1, start=0, grow=0, moments=0)
+        checks.between_nodes(self)
+        if self.waiting is not None:
+            checks.in_range(self, waiting=(0.001, 1))
+        if self.loss is not None and not callable(self.loss):
+            advice = "give a function without arguments that returns the last loss, as a number"
+            raise checks.option_error(self, "loss", advice)
+        if (self.grow > 0) + (self.waiting is not None) + (self.loss is not None) > 1:
+            raise UsageError(
+                "LocalSGD: grow, waiting and loss each set the period; give one of them"
+            )
+
+    @property
+    def supports_shards(self) -> bool:
+        """A measured period would differ between the shards."""
+        return self.waiting is None and self.loss is None and self.between == "ranks"
+
+    def rounds(self, tools: Tools) -> Rounds:
+        fixed = not self.grow and self.waiting is None
+        if self.every == 1 and fixed or checks.single_replica(self, tools.comm):
+            return EveryStep()
+        period = Period(self.every, self.grow, self.waiting, self.loss)
+        method = Averaging(tools, period, OuterUpdate(), moments=self.moments)
+        return LocalRounds(tools, method, self.start, self.loss)

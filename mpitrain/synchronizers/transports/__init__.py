@@ -1,0 +1,1 @@
+"""Averages the buckets of gradients or deltas over the ranks, dense or compressed."""
