@@ -4,11 +4,12 @@
     delay=1                 *                   the mean of step 4 is applied after step 5
     parts=2       a     b      a     b          each fragment of the parameters has its own rounds
 
-The methods differ in their `OuterUpdate`.
+`Fragment._round` shows a round from top to bottom. The methods differ in their `OuterUpdate`.
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import suppress
 from math import ceil, isfinite, sqrt
 from typing import Any, cast
 
@@ -146,25 +147,46 @@ class Fragment:
     ) -> None:
         self.replica, self.transport, self.outer = replica, transport, outer
         self.countdown = 0  # steps until the mean is applied; 0 if nothing is in flight
-        self.drift = self._own_norm = 0.0
-        self._own_delta: Flats = {}
+        self.drift = 0.0
+        self._in_flight: Generator[None, bool, None] | None = None
 
-    def send(self, factor: float, final: bool) -> None:
+    def _round(self, factor: float, final: bool) -> Generator[None, bool, None]:
+        """Run a round from top to bottom. `final`: it ends early, with equal weights everywhere."""
         replica, outer = self.replica, self.outer
+
+        # 1. The delta: how far this rank has moved from the anchors.
         replica.compute_delta()
-        self._own_norm = norm(replica.flats.values())
+        own_norm = norm(replica.flats.values())
+        own_delta = clone(replica.flats) if outer.needs_own_delta and not final else {}
         if not final:
-            self._own_delta = clone(replica.flats) if outer.needs_own_delta else {}
             outer.before_send(replica)
+
+        # 2. The exchange, which replaces it by the mean delta. With a delay, training goes on.
         multiply(replica.flats, factor)
         outer.launch(replica, self.transport)
+        is_wanted = yield
+        mean = outer.wait(replica)
+        self.drift = max(own_norm**2 - mean**2, 0.0) ** 0.5 / mean if mean else 0.0
+        if not is_wanted:
+            return
 
-    def receive(self) -> Flats:
-        """Wait until `replica.flats` holds the mean; return this rank's delta if it was kept."""
-        mean = self.outer.wait(self.replica)
-        self.drift = max(self._own_norm**2 - mean**2, 0.0) ** 0.5 / mean if mean else 0.0
-        own_delta, self._own_delta, self.countdown = self._own_delta, {}, 0
-        return own_delta
+        # 3. The outer step, and 4. the write back to anchors and parameters, in one pass.
+        if final:
+            outer.finish(replica)
+        else:
+            outer.apply(replica, own_delta)
+
+    def send(self, factor: float, final: bool) -> None:
+        """Run a round until its exchange is in flight. Collective."""
+        self._in_flight = self._round(factor, final)
+        next(self._in_flight)
+
+    def receive(self, apply: bool = True) -> None:
+        """Run the rest of the round, or only wait for the exchange. Collective."""
+        in_flight, self._in_flight, self.countdown = self._in_flight, None, 0
+        assert in_flight is not None
+        with suppress(StopIteration):
+            in_flight.send(apply)
 
 
 class Averaging(LocalMethod):
@@ -280,7 +302,7 @@ class Averaging(LocalMethod):
     def finish(self, summary: Summary) -> None:
         if self._outer.finishes_with_mean:
             for fragment in self._in_flight():  # the replicas still contain these deltas
-                fragment.receive()
+                fragment.receive(apply=False)
             self._tools.meter.send(self._tools.average_model(self._tools.params), 2)
         else:
             self._send_all(summary)
@@ -296,7 +318,6 @@ class Averaging(LocalMethod):
             fragment.send(self._factor(summary), final=True)
         for fragment in self._fragments:
             fragment.receive()
-            fragment.outer.finish(fragment.replica)
 
     def _check_short_rounds(self) -> None:
         short, total = self._short_rounds, self._short_rounds + self._full_rounds
@@ -326,7 +347,7 @@ class Averaging(LocalMethod):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for fragment in self._in_flight():
-            fragment.receive()
+            fragment.receive(apply=False)
         self._period.load_state_dict(state.get("pace", {}))
         self._rounds = state.get("rounds", 0)
         self._age = min(state.get("age", 0), self._period.every - 1)  # the period may be shorter
@@ -357,7 +378,7 @@ class Averaging(LocalMethod):
             self._fragments[-1].replica = replica
 
     def _apply(self, fragment: Fragment) -> None:
-        fragment.outer.apply(fragment.replica, fragment.receive())
+        fragment.receive()
         self.in_sync = fragment.outer.synchronizes and self._blocking
 
     def _end_round(self, summary: Summary) -> None:

@@ -21,13 +21,13 @@ from mpitrain.compressors import Compressor
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Part, nbytes_of
+from mpitrain.synchronizers.local_steps.kernels import OuterStep, step_and_write_back, swap_delta
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import by_sharding, shard_of
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import address_of, has_only_codes
 
 PART_BYTES = 25 << 20  # the most that is sent at once
-CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
 Flats = dict[Any, torch.Tensor]  # laid out like `Arena.flats`
 
 
@@ -135,10 +135,7 @@ class Replica:
                 self.set_anchors()
             self._swapped = True
             for param, view in zip(self.params, self._views, strict=True):
-                for values, anchor in zip(_in_cache(param), _in_cache(view), strict=True):
-                    delta = values - anchor
-                    values.copy_(anchor)
-                    anchor.copy_(delta)
+                swap_delta(param, view)
         else:
             self.read_params()
             _foreach(torch._foreach_sub_, self._views, self._anchor_views)
@@ -150,12 +147,23 @@ class Replica:
         """Add `flats` to the anchors."""
         _foreach(torch._foreach_add_, self._anchor_views, self._views)
 
-    def apply_delta(self, mixing: float = 0.0) -> None:
-        """Advance the anchors and move the parameters there, but for the fraction `mixing`."""
+    def compute_steps(self, steps: Sequence[OuterStep]) -> None:
+        """Replace the mean delta in `flats` by the outer step of each parameter."""
+        for view, step in zip(self._views, steps, strict=True):
+            step.compute(view)
+
+    def apply_delta(self, mixing: float = 0.0, steps: Sequence[OuterStep] = ()) -> None:
+        """Advance the anchors and move the parameters there, but for the fraction `mixing`.
+
+        They advance by the `steps` of the mean delta in `flats`, by default by that delta.
+        """
+        steps = steps or [OuterStep()] * len(self._views)
         if self._in_place:
-            _foreach(torch._foreach_add_, self.params, self._views)
-            self.set_anchors()
+            for param, view, step in zip(self.params, self._views, steps, strict=True):
+                step_and_write_back(param, view, step)
+            self._swapped = False
             return
+        self.compute_steps(steps)
         self.advance_anchors()
         if mixing:
             self.read_params()
@@ -196,13 +204,6 @@ def wide_dtype(param: torch.Tensor) -> torch.dtype:
 def _widened(param: torch.Tensor) -> torch.Tensor:
     dtype = wide_dtype(param)
     return param if dtype == param.dtype else torch.empty_like(param, dtype=dtype)
-
-
-def _in_cache(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
-    """Split a large CPU tensor by rows."""
-    if tensor.numel() <= CACHE_CHUNK or not tensor.is_cpu:
-        return (tensor,)
-    return tensor.split(max(1, CACHE_CHUNK * len(tensor) // tensor.numel()))
 
 
 def flat_offsets(

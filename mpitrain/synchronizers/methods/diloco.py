@@ -5,10 +5,12 @@ from dataclasses import dataclass
 from math import inf
 
 import torch
+from torch import Tensor
 
 from mpitrain._compat import renamed_members
 from mpitrain.gradients.arena import flat_view
 from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
+from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentum
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
@@ -127,34 +129,34 @@ class OuterSGD(OuterUpdate):
         return super().wait(replica) if self._shards is None else self._shards.norm(replica.flats)
 
     def apply(self, replica: Replica, own_delta: Flats) -> None:
-        self._compute_step(replica)
-        replica.apply_delta(self._options.mixing)
+        replica.apply_delta(self._options.mixing, self._compute_step(replica))
 
     def finish(self, replica: Replica) -> None:
-        self._compute_step(replica)
-        replica.apply_delta()
+        replica.apply_delta(steps=self._compute_step(replica))
 
     def gather_state(self, replicas: Sequence[Replica]) -> None:
         self._velocity.gather(replicas)
 
-    @torch.no_grad()
-    def _compute_step(self, replica: Replica) -> None:
-        """Replace the mean delta by the outer step. Frozen parameters keep the mean."""
-        lr, momentum, slots = self._options.lr, self._options.momentum, replica.arena.slots
-        if not momentum:
-            for slot in slots:
-                if lr != 1 and slot.param.requires_grad:
-                    slot.view.mul_(lr)
-            return
-        for slot, pieces in zip(slots, self._velocity.pieces(replica.indices), strict=True):
+    def _compute_step(self, replica: Replica) -> list[OuterStep]:
+        """Return each parameter's step, which the replica takes as it writes the weights back."""
+        slots = replica.arena.slots
+        if not self._options.momentum:
+            return [self._step_of(slot.param, slot.view, None) for slot in slots]
+        by_slot = zip(slots, self._velocity.pieces(replica.indices), strict=True)
+        if self._shards is None:
+            return [self._step_of(slot.param, slot.view, pieces[0][1]) for slot, pieces in by_slot]
+        for slot, pieces in by_slot:
             for where, velocity in pieces:
                 delta = flat_view(slot.view)[where]
-                torch.add(delta, velocity, alpha=momentum, out=velocity)
-                if not slot.param.requires_grad:
-                    continue
-                if self._options.nesterov:
-                    delta.add_(velocity, alpha=momentum).mul_(lr)
-                else:
-                    torch.mul(velocity, lr, out=delta)
-        if self._shards is not None:
-            self._shards.all_gather(replica.flats, "outer step")
+                self._step_of(slot.param, delta, velocity).compute(delta)
+        self._shards.all_gather(replica.flats, "outer step")
+        return [OuterStep()] * len(slots)
+
+    def _step_of(self, param: Tensor, delta: Tensor, velocity: Tensor | None) -> OuterStep:
+        """A frozen parameter takes the mean delta as it is, while its momentum goes on."""
+        options = self._options
+        if param.requires_grad:
+            return OuterStep(options.lr, options.momentum, options.nesterov, velocity)
+        if velocity is not None:
+            torch.add(flat_view(delta), velocity, alpha=options.momentum, out=velocity)
+        return OuterStep()

@@ -110,8 +110,8 @@ class OneBitUpdate(OuterSGD):
         super().launch(replica, transport)
 
     def apply(self, replica: Replica, own_delta: Flats) -> None:
-        self._compute_step(replica)
         if self.synchronizes:
-            replica.apply_delta()
+            super().apply(replica, own_delta)
         else:
+            replica.compute_steps(self._compute_step(replica))
             OverlapUpdate().apply(replica, own_delta)
