@@ -502,7 +502,8 @@ RENAMED = {
     "NOTICE=NOTICE_SECONDS",
     "synchronizers.asp": "Served=AsyncUpdates SOON=SEND_AFTER correct=compensate_delay "
     "share=update_weight",
-    "synchronizers.averaging": "Plain=OuterUpdate Rule=OuterUpdate Share=Fragment",
+    "synchronizers.averaging": "Plain=OuterUpdate Rule=OuterUpdate Share=Fragment "
+    "norm=utils.flatten:norm",
     "synchronizers.backup": "BEHIND=MAX_LAG Mean=PendingStep Partial=PartialAllReduce "
     "SLOW=LATE_LIMIT",
     "synchronizers.checks": "between=in_range number=integer one_place=single_replica "
@@ -514,11 +515,13 @@ RENAMED = {
     "synchronizers.coded": "Coded=CompressedTransport PROBED=PROBE_STEP tensors_of=tensor_bounds "
     "ENOUGH=compressors.error_feedback:WARN_SCORE FIRST=compressors.error_feedback:CHECK_STEPS "
     "EVERY=compressors.error_feedback:EARLY_CHECK_STEPS",
+    "synchronizers.delayed_reduce": "synchronize_devices="
+    "synchronizers.local_steps.replica:synchronize_devices",
     "synchronizers.diloco": "Outer=OuterSGD",
     "synchronizers.easgd": "Spring=ElasticUpdate",
     "synchronizers.flights": "Flight=ReduceBuffer Flights=ReduceQueue ROUND=ROUND_STEPS "
-    "check_one_at_a_time=check_no_feedback evaluated=run_closure finish=synchronize_devices "
-    "load=fill_gradients",
+    "check_one_at_a_time=check_no_feedback evaluated=run_closure load=fill_gradients "
+    "finish=synchronizers.local_steps.replica:synchronize_devices",
     "synchronizers.graphs": "TURNS=RANDOM_SAMPLES Turn=Matching balances=imbalances "
     "given=from_links matrix=mixing_matrix shrinking=mixing_rate turns=matchings",
     "synchronizers.halves": "Halves=ChunkGather UNEVEN=MAX_IMBALANCE code_of=chunk_compressor",

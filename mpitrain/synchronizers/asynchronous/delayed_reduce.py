@@ -244,10 +244,3 @@ def step_with(
     finally:
         for param, grad in zip(params, own, strict=True):
             param.grad = grad
-
-
-def synchronize_devices(replica: Replica) -> None:
-    """Wait for this thread's device work, before another thread uses the tensors."""
-    for flat in replica.flats.values():
-        if flat.device.type != "cpu":
-            torch.get_device_module(flat.device).synchronize(flat.device)

@@ -11,13 +11,14 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from math import ceil, isfinite, sqrt
-from typing import Any, cast
+from typing import Any, SupportsFloat, cast
 
 import torch
 
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.comm.replicas import average_tensors
 from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state
+from mpitrain.synchronizers.local_steps.drift import Drift, SampledNorm
 from mpitrain.synchronizers.local_steps.local_base import LocalMethod
 from mpitrain.synchronizers.local_steps.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.local_steps.replica import (
@@ -29,13 +30,13 @@ from mpitrain.synchronizers.local_steps.replica import (
     launch,
     multiply,
     partition,
+    synchronize_devices,
     trainable,
     wait,
 )
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import by_sharding
-from mpitrain.utils.flatten import norm
 from mpitrain.utils.user_code import warn
 
 SHORT_ROUNDS, SHORT_SHARE = 3, 0.1  # warn when so many rounds, and this share of all, end early
@@ -55,6 +56,10 @@ class Period:
         self.every = self._initial = every
         self._grow, self._waiting, self._follows_loss = grow, waiting, loss is not None
         self._rounds, self._first_loss = 0, 0.0
+
+    @property
+    def needs_times(self) -> bool:
+        return self._waiting is not None and self._rounds < TIMING_ROUNDS
 
     def end_round(self, summary: Summary) -> None:
         self._rounds += 1
@@ -115,10 +120,10 @@ class OuterUpdate:
     def launch(self, replica: Replica, transport: CompressedTransport) -> None:
         launch(transport, replica.arena, replica.arena.parts)
 
-    def wait(self, replica: Replica) -> float:
-        """Wait for the mean, and return its norm."""
-        wait(replica.arena.parts)
-        return norm(replica.flats.values())
+    def wait(self, replica: Replica) -> SupportsFloat:
+        """Wait for the mean, and return its norm. Over NCCL, only the stream waits."""
+        wait(replica.arena.parts, block=False)
+        return SampledNorm(replica.flats.values())
 
     def gather_state(self, replicas: Sequence[Replica]) -> None:
         """Make sharded state whole. It may release `replicas`, which are idle. Collective."""
@@ -147,7 +152,7 @@ class Fragment:
     ) -> None:
         self.replica, self.transport, self.outer = replica, transport, outer
         self.countdown = 0  # steps until the mean is applied; 0 if nothing is in flight
-        self.drift = 0.0
+        self.drift = Drift()
         self._in_flight: Generator[None, bool, None] | None = None
 
     def _round(self, factor: float, final: bool) -> Generator[None, bool, None]:
@@ -156,7 +161,7 @@ class Fragment:
 
         # 1. The delta: how far this rank has moved from the anchors.
         replica.compute_delta()
-        own_norm = norm(replica.flats.values())
+        own_norm = SampledNorm(replica.flats.values())
         own_delta = clone(replica.flats) if outer.needs_own_delta and not final else {}
         if not final:
             outer.before_send(replica)
@@ -165,8 +170,7 @@ class Fragment:
         multiply(replica.flats, factor)
         outer.launch(replica, self.transport)
         is_wanted = yield
-        mean = outer.wait(replica)
-        self.drift = max(own_norm**2 - mean**2, 0.0) ** 0.5 / mean if mean else 0.0
+        self.drift = Drift(own_norm, outer.wait(replica))
         if not is_wanted:
             return
 
@@ -196,7 +200,7 @@ class Averaging(LocalMethod):
     """
 
     writes_weights = True
-    drift = property(lambda self: max((part.drift for part in self._fragments), default=0.0))
+    drift = property(lambda self: max((float(x.drift) for x in self._fragments), default=0.0))
 
     @renamed_arguments(pace="period", rule="outer")
     def __init__(
@@ -288,16 +292,22 @@ class Averaging(LocalMethod):
             self._apply(fragment)
             return
         self._prepare_anchors()
-        start = time.perf_counter()
+        start = self._now()
         fragment.send(self._factor(summary or Summary()), final=False)
         if self._delay:
             fragment.countdown = self._delay
             fragment.transport.continue_in_background()
         else:
             self._apply(fragment)
-            self.exchange_seconds = time.perf_counter() - start
+            self.exchange_seconds = self._now() - start
         if i == self._parts - 1:
             self._end_round(summary or Summary())
+
+    def _now(self) -> float:
+        """Return the time. If it decides the period, wait for the GPU first."""
+        if self._period.needs_times:
+            synchronize_devices(self._fragments[0].replica)
+        return time.perf_counter()
 
     def finish(self, summary: Summary) -> None:
         if self._outer.finishes_with_mean:

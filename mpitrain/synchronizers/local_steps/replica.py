@@ -24,7 +24,7 @@ from mpitrain.gradients.arena import Arena, Part, nbytes_of
 from mpitrain.synchronizers.local_steps.kernels import OuterStep, step_and_write_back, swap_delta
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import by_sharding, shard_of
-from mpitrain.utils.protocols import Comm
+from mpitrain.utils.protocols import Comm, wait_for_transfer
 from mpitrain.utils.subclasses import address_of, has_only_codes
 
 PART_BYTES = 25 << 20  # the most that is sent at once
@@ -269,10 +269,18 @@ def launch(transport: CompressedTransport, arena: Arena, parts: Iterable[Part]) 
     transport.residuals.commit()
 
 
-def wait(parts: Iterable[Part]) -> None:
+def wait(parts: Iterable[Part], block: bool = True) -> None:
+    """Wait for the all-reduce of `parts`. Without `block`, the host does not wait for NCCL."""
     for part in parts:
-        part.work.wait(block=True)
+        wait_for_transfer(part.work, block=block)
         part.work = None
+
+
+def synchronize_devices(replica: Replica) -> None:
+    """Wait for the device's work, before it is timed or another thread uses the tensors."""
+    for flat in replica.flats.values():
+        if flat.device.type != "cpu":
+            torch.get_device_module(flat.device).synchronize(flat.device)
 
 
 def trainable(params: Sequence[torch.Tensor], known: Iterable[int] = ()) -> list[int]:

@@ -9,14 +9,16 @@ made of them. Together they send as much as an all-reduce.
 
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
+from typing import SupportsFloat
 
 import torch
 
 from mpitrain.collectives.step import chunk_bounds
+from mpitrain.synchronizers.local_steps.drift import SampledNorm
 from mpitrain.synchronizers.local_steps.replica import PART_BYTES, Flats, flat_offsets
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.dtensors import by_sharding
-from mpitrain.utils.flatten import norm
+from mpitrain.utils.protocols import wait_for_transfer
 
 
 class Shards:
@@ -46,21 +48,21 @@ class Shards:
     def reduce_scatter(self, flats: Flats) -> None:
         """Average this rank's chunks; the others become undefined. Collective and blocking."""
         for block in _blocks(flats):
-            self._channel.reduce_scatter(block, op="mean", what="deltas").wait(block=True)
+            wait_for_transfer(self._channel.reduce_scatter(block, op="mean", what="deltas"))
             self._meter.send(block.nbytes, 1)
 
     def all_gather(self, flats: Flats, what: str) -> None:
         """Give all ranks the chunks of each. Collective and blocking."""
         for block in _blocks(flats):
-            self._channel.all_gather(block, what=what).wait(block=True)
+            wait_for_transfer(self._channel.all_gather(block, what=what))
             self._meter.send(block.nbytes, 1)
 
-    def norm(self, flats: Flats) -> float:
-        """Return the L2 norm of the chunks of all ranks. Collective."""
-        own = norm(block[self._own(block.numel())] for block in _blocks(flats))
-        total = torch.tensor([own**2], dtype=torch.float64, device="cpu")
-        self._channel.all_reduce(total, op="sum", what="norm of the deltas").wait()
-        return total.item() ** 0.5
+    def norm(self, flats: Flats) -> SupportsFloat:
+        """Return the L2 norm of the chunks of all ranks, on the device. Collective."""
+        chunks = [block[self._own(block.numel())] for block in _blocks(flats)]
+        total = SampledNorm(chunks).squared()
+        wait_for_transfer(self._channel.all_reduce(total, op="sum", what="norm of the deltas"))
+        return total.sqrt_()
 
     def _own(self, count: int) -> slice:
         return slice(*self._bounds(count)[self._rank : self._rank + 2])

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
+from typing import SupportsFloat
 
 import torch
 from torch import Tensor
@@ -125,7 +126,7 @@ class OuterSGD(OuterUpdate):
         else:
             self._shards.reduce_scatter(replica.flats)
 
-    def wait(self, replica: Replica) -> float:
+    def wait(self, replica: Replica) -> SupportsFloat:
         return super().wait(replica) if self._shards is None else self._shards.norm(replica.flats)
 
     def apply(self, replica: Replica, own_delta: Flats) -> None:
