@@ -11,7 +11,7 @@ Methods do not communicate unless they say so.
 
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -43,6 +43,13 @@ class GradientLayout(Protocol):
     slots: list[Any]  # each has the parameter's `index` and a `view` of its flat buffer
 
 
+class Spans(NamedTuple):
+    """The residuals of the values in one exchange. Both may be the same memory."""
+
+    previous: Tensor
+    residual: Tensor  # receives the next one
+
+
 class ErrorFeedback:
     """Wraps an exchange: adds the previous residual to its input, and stores the new residual."""
 
@@ -54,7 +61,7 @@ class ErrorFeedback:
         exchange: Callable[..., ExchangeSteps],
         compressor: Compressor,
         values: Tensor,
-        spans: tuple[Tensor, Tensor],
+        spans: Spans,
         segments: Sequence[Segment],
         context: RankContext,
     ) -> ExchangeSteps:

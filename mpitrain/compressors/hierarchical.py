@@ -24,7 +24,7 @@ from weakref import WeakKeyDictionary
 
 from torch import Tensor
 
-from mpitrain.compressors.error_feedback import ErrorFeedback, Shard, has_feedback
+from mpitrain.compressors.error_feedback import ErrorFeedback, Shard, Spans, has_feedback
 from mpitrain.compressors.exchange import chunk_bounds, gathered, two_step
 from mpitrain.compressors.pipeline import IDLE, CommPhase, phase_of
 from mpitrain.compressors.protocol import (
@@ -39,7 +39,6 @@ from mpitrain.compressors.selection import max_phases
 from mpitrain.config import check_choice
 from mpitrain.utils.protocols import Channel, Comm
 
-Spans = tuple[Tensor, Tensor]  # see `ResidualBuffer.spans`
 Phases = Generator[CommPhase, Any, None]
 _cross_comms: WeakKeyDictionary[Comm, Comm | None] = WeakKeyDictionary()
 

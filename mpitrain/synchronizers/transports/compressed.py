@@ -23,7 +23,7 @@ from mpitrain.compressors import (
     Segment,
 )
 from mpitrain.compressors.cast import is_active
-from mpitrain.compressors.error_feedback import ErrorFeedback, has_feedback
+from mpitrain.compressors.error_feedback import ErrorFeedback, Spans, has_feedback
 from mpitrain.compressors.exchange import (
     ACCUMULATION_DTYPES,
     all_gather,
@@ -34,7 +34,7 @@ from mpitrain.compressors.exchange import (
     reduce_scatter,
     two_step_as,
 )
-from mpitrain.compressors.hierarchical import Hierarchy, Spans, node_split
+from mpitrain.compressors.hierarchical import Hierarchy, node_split
 from mpitrain.compressors.pipeline import Pipeline, Steps, run_whole
 from mpitrain.compressors.protocol import traits_of
 from mpitrain.compressors.rows import longest_chunk
@@ -197,7 +197,8 @@ class CompressedTransport:
         steps = self._reduce(compressor, span, state, hierarchy and hierarchy.direct)
         inference = torch.is_inference_mode_enabled()
         exchange = partial(run_whole, steps, channel.direct, self._meter, part.what, inference)
-        return channel.enqueue(exchange, [span, *(state.spans or ())], part.what)
+        residuals = [state.spans.previous, state.spans.residual] if state.spans else []
+        return channel.enqueue(exchange, [span, *residuals], part.what)
 
     def _state(self, compressor: Compressor, part: Part) -> BucketState:
         notes, held = self.residuals.state.for_param, self.residuals.unsent
@@ -205,8 +206,9 @@ class CompressedTransport:
             Segment(lo, hi, _rows(slot.view), notes(slot.index), slot.used)
             for slot, lo, hi in _slots(part)
         ]
-        spans = self.residuals.spans(part.bucket.kind, part.span) if compressor.feedback else None
-        shard = spans and self.residuals.shards.get((part.bucket.kind, part.span.storage_offset()))
+        kind = part.bucket.kind
+        spans = Spans(*self.residuals.spans(kind, part.span)) if compressor.feedback else None
+        shard = spans and self.residuals.shards.get((kind, part.span.storage_offset()))
         used = ((slot.index, slice(lo, hi)) for slot, lo, hi in _slots(part) if slot.used)
         unsent = [(where, held.pop(i)) for i, where in used if i in held] if held else []
         return BucketState(spans, segments, self._context_of(part), shard and shard[0], unsent)

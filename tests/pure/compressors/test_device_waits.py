@@ -8,7 +8,7 @@ import torch
 from fake_device import on_device
 
 from mpitrain.compressors import DGC, TABLE, PowerSGD, RankContext, ResidualBuffer, Segment
-from mpitrain.compressors.error_feedback import ErrorFeedback
+from mpitrain.compressors.error_feedback import ErrorFeedback, Spans
 from mpitrain.compressors.top_k import select
 from tests.pure.compressors.test_compressors import answered, normal
 
@@ -35,7 +35,7 @@ def exchanges(compressor, place):
         values = place(normal(RANKS, 2 * MATRIX, seed=step).mul(4).round().div(4))  # many ties
         previous, residuals, running = residuals, torch.zeros_like(residuals), []
         for rank in range(RANKS):
-            ctx, spans = RankContext(rank, RANKS, step), (previous[rank], residuals[rank])
+            ctx, spans = RankContext(rank, RANKS, step), Spans(previous[rank], residuals[rank])
             bucket = compressor, values[rank], spans, segments[rank], ctx
             if hasattr(compressor, "prepare"):
                 compressor.prepare(values[rank], segments[rank], ctx)
