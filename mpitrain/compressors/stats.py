@@ -17,6 +17,7 @@ class Meter:
     def __init__(self, size: int, nodes: Sequence[int] = (), rank: int = 0) -> None:
         self.size = size
         self.sent = self.dense = self.seconds = self.within_node = self.off_node = 0.0
+        self.other = self.other_off_node = 0.0  # beside the rounds; see `comm.metered`
         self.skipped = 0
         self._share = (size - 1) / size  # a rank does not send its own chunk
         remote = [node != nodes[rank] for node in nodes] or [False] * size
@@ -27,15 +28,26 @@ class Meter:
         }
         self.off_node_shares.update(enumerate(remote))
 
-    def send(self, nbytes: int, times: int) -> None:
+    def send(self, nbytes: int, times: int, other: bool = False) -> None:
         """Count a collective. `times` is 2 for an all-reduce and 1 for either half of it."""
-        self.message(times * self._share * nbytes, route="ring")
+        self.message(times * self._share * nbytes, route="ring", other=other)
 
-    def message(self, nbytes: float, within_node: bool = False, route: Route = "all") -> None:
-        """Count bytes that this rank sends."""
+    def message(
+        self, nbytes: float, within_node: bool = False, route: Route = "all", other: bool = False
+    ) -> None:
+        """Count bytes that this rank sends. `other`: beside the rounds, such as for a save."""
+        off_node = 0 if within_node else nbytes * self.off_node_shares[route]
+        if other:
+            self.add_other(nbytes, off_node)
+            return
         self.sent += nbytes
         self.within_node += nbytes * within_node
-        self.off_node += 0 if within_node else nbytes * self.off_node_shares[route]
+        self.off_node += off_node
+
+    def add_other(self, nbytes: float, off_node: float) -> None:
+        """Count bytes beside the rounds, of which `off_node` go to other nodes."""
+        self.other += nbytes
+        self.other_off_node += off_node
 
     def step(self, nbytes: int) -> None:
         """Count the dense all-reduce that a step with `nbytes` of gradients would need."""

@@ -12,6 +12,7 @@ from torch.utils.hooks import unserializable_hook
 from mpitrain import compressors, trace
 from mpitrain.comm import replicas
 from mpitrain.comm.announcing import FirstStep
+from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.gradients import left_behind
 from mpitrain.gradients import schedule as schedules
@@ -111,6 +112,7 @@ class Coordinator:
         options: Options,
         sync: SchedulerSync,
         on_lazy_init: Callable[[], object],
+        meter: Meter | None = None,
     ) -> None:
         self.replica, optimizer, model = replica, replica.optimizer, replica.model
         params, names = replica.shaped(), replica.names
@@ -133,6 +135,7 @@ class Coordinator:
             set_hooks=hooks.feed,
             cleanup=cleanup,
             others=dict(model.named_parameters()),
+            meter=meter,
         )
         channel, group = strategy.channel, strategy.gradient_comm
         control = None if strategy.between_nodes else comm.control  # it spans all ranks
@@ -149,8 +152,9 @@ class Coordinator:
             **{**updates.layout(schedule, group.size, strategy.on_device), **strategy.layout},
         )
         self.changes = ChangeTracker(gradients, control)
-        update = updates.make(schedule, optimizer, gradients, model, comm, options["shard_state"])
-        self.update = update
+        self.update = update = updates.make(
+            schedule, optimizer, gradients, model, strategy.metered_comm, options["shard_state"]
+        )
         cleanup.callback(group.retire, channel, update.detach if comm.size > 1 else lambda: None)
         self._add_autotuner(comm, options, schedule)
         self.joining = Joining(optimizer, gradients, comm, model, strategy.rounds, sync)

@@ -21,8 +21,9 @@ from typing_extensions import Unpack
 
 from mpitrain import trace
 from mpitrain.comm import replicas
+from mpitrain.comm.metered import metered
 from mpitrain.comm.world import current
-from mpitrain.compressors.stats import Traffic
+from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, ModelTensors
@@ -128,6 +129,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._saves = (self.comm.control.saves,) * 2  # requests up to each of the last two steps
         self._in_join, self._waited_before = False, 0.0
         self._coordinator: Coordinator | None = None
+        self._meter = Meter(self.comm.size, self.comm.nodes, self.comm.rank)
         self._empty_state: tuple[Any, Any] = None, None  # see `_lost_moments`
         replica = ModelTensors(optimizer, model)
         replica.check(self._options, self.comm.size)
@@ -373,9 +375,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return self._coordinator
 
     def _build(self, replica: ModelTensors, old: ModelTensors | None = None) -> None:
-        replicas.broadcast_parameters(replica.new_tensors(old), self.comm)
-        sync = self.companions
-        self._coordinator = Coordinator(replica, self.comm, self._options, sync, self._refresh)
+        replicas.broadcast_parameters(replica.new_tensors(old), metered(self.comm, self._meter))
+        self._coordinator = Coordinator(
+            replica, self.comm, self._options, self.companions, self._refresh, self._meter
+        )
 
     def _release(self) -> None:
         if (parts := self._coordinator) is not None:

@@ -23,6 +23,7 @@ import time
 from mpitrain.errors import UsageError
 from mpitrain.runtime import attempts, launch
 from mpitrain.utils import filesystem
+from mpitrain.utils.traffic import Traffic
 
 __all__ = ["Progress", "duration", "metric", "record"]
 
@@ -140,6 +141,8 @@ class Progress:
 
 def _plain(value):
     """Return a number, a tensor of one, or a tuple with names as JSON has it."""
+    if isinstance(value, Traffic):
+        return {name: _plain(each) for name, each in value.as_dict().items()}
     if hasattr(value, "_asdict"):
         return {name: _plain(each) for name, each in value._asdict().items()}
     value = getattr(value, "item", lambda: value)()

@@ -55,7 +55,8 @@ def train(
 
     Returns:
         The result of `trainer.train`. With a method on several ranks, `metrics` also holds this
-        rank's `sent_bytes` and the `dense_bytes` that plain DDP or HSDP would have sent.
+        rank's `sent_bytes` for training, its `total_sent_bytes` with saves and evaluations, and the
+        `dense_bytes` that plain DDP or HSDP would have sent.
 
     Raises:
         UsageError: If the ranks would train independently, or a method is given for a sharded
@@ -80,8 +81,9 @@ def train(
     if callback.hook is not None:
         traffic = callback.hook.traffic
         result.metrics.update(sent_bytes=traffic.sent, dense_bytes=traffic.dense)
+        result.metrics.update(total_sent_bytes=traffic.total)
     elif method != (None, None) and trainer.args.world_size > 1:  # there was nothing to train
-        result.metrics.update(sent_bytes=0, dense_bytes=0)
+        result.metrics.update(sent_bytes=0, dense_bytes=0, total_sent_bytes=0)
     return result
 
 

@@ -1,6 +1,8 @@
 """The statistics of `optimizer.traffic`, which `mpitrain report` prints without loading torch."""
 
-from typing import NamedTuple
+from __future__ import annotations
+
+from typing import Any, NamedTuple
 
 
 def megabytes(nbytes: float, decimals: int = 1) -> str:
@@ -9,30 +11,7 @@ def megabytes(nbytes: float, decimals: int = 1) -> str:
     return f"{nbytes / 1e6:.{max(decimals, needed)}f}"
 
 
-class Traffic(NamedTuple):
-    """Communication statistics of one rank since the optimizer was created.
-
-    On p ranks, an all-reduce of b bytes counts as 2 (p-1)/p b, and a message to all as (p-1) b.
-
-    Attributes:
-        sent: Bytes sent for gradients or parameters. Uncompressed local SGD also broadcasts the
-            model in its first round and after each `synchronize()`, which is not counted.
-        dense: Bytes that an uncompressed all-reduce in every step would have sent.
-        encoding: Seconds spent compressing and decompressing.
-        residual: L2 norm of all error-feedback residuals.
-        drift: Distance of this rank's last parameter delta from the average delta, relative to the
-            average's norm. With gossip, the distance to the peer's model relative to its norm.
-        gain: Measured speedup of a compressed 1 MiB exchange over a dense one; 0 if unknown.
-            Below about 250 Mbit/s only 32 KiB are timed, which understates the gain.
-        late: Number of this rank's gradients that were too late for their step.
-        within_node: The part of `sent` that hierarchical compression kept inside the node, where
-            it is not compressed.
-        skipped: Number of uploads that this rank has skipped under `LASG`.
-        off_node: The part of `sent` that goes to other nodes; add it over a node's ranks for the
-            bytes that leave the node. An all-reduce or all-gather over all ranks counts as a ring,
-            which leaves each node once.
-    """
-
+class _Items(NamedTuple):
     sent: int
     dense: int
     encoding: float
@@ -44,13 +23,81 @@ class Traffic(NamedTuple):
     skipped: int = 0
     off_node: int = 0
 
+
+class Traffic(_Items):
+    """Communication statistics of one rank since the optimizer was created.
+
+    On p ranks, an all-reduce of b bytes counts as 2 (p-1)/p b, and a message to all as (p-1) b.
+    It is a named tuple of the first ten attributes; the others are available only by name.
+
+    Not counted are control messages of under 1 kB per step, the exact averaging of gradients within
+    a node under `between="nodes"`, the files and snapshots of `Checkpoints`, and what torch sends
+    itself: DDP's broadcasts of model and buffers, and FSDP2's collectives within a replica.
+
+    Attributes:
+        sent: Bytes sent for the gradients of steps and the parameters of rounds.
+        dense: Bytes that an uncompressed all-reduce in every step would have sent.
+        encoding: Seconds spent compressing and decompressing.
+        residual: L2 norm of all error-feedback residuals.
+        drift: Distance of this rank's last parameter delta from the average delta, relative to the
+            average's norm. With gossip, the distance to the peer's model relative to its norm.
+        gain: Speedup of a compressed exchange over a dense one in a stored run. Otherwise 0, for
+            unknown; `mpitrain advise` estimates it.
+        late: Number of this rank's gradients that were too late for their step.
+        within_node: The part of `sent` that hierarchical compression kept inside the node, where
+            it is not compressed.
+        skipped: Number of uploads that this rank has skipped under `LASG`.
+        off_node: The part of `sent` that goes to other nodes; add it over a node's ranks for the
+            bytes that leave the node. An all-reduce or all-gather over all ranks counts as a ring,
+            which leaves each node once.
+        other: Bytes sent beside `sent`: for the first broadcast of the model, saves, evaluations,
+            buffers and `close()`. In a broadcast, each rank but the last counts one copy.
+        other_off_node: The part of `other` that goes to other nodes.
+    """
+
+    other: int = 0
+    other_off_node: int = 0
+
+    def __new__(cls, *items: Any, other: int = 0, other_off_node: int = 0, **named: Any) -> Traffic:
+        traffic = super().__new__(cls, *items, **named)
+        traffic.other, traffic.other_off_node = other, other_off_node
+        return traffic
+
+    @property
+    def total(self) -> int:
+        """All bytes that this rank has sent: `sent` and `other`."""
+        return self.sent + self.other
+
+    @property
+    def total_off_node(self) -> int:
+        """The part of `total` that goes to other nodes."""
+        return self.off_node + self.other_off_node
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the arguments that build this object: unlike `_asdict`, also `other`."""
+        return {**self._asdict(), "other": self.other, "other_off_node": self.other_off_node}
+
+    def _replace(self, **changes: Any) -> Traffic:
+        names = "other", "other_off_node"
+        others = {name: changes.pop(name, getattr(self, name)) for name in names}
+        return type(self)(*super()._replace(**changes), **others)
+
+    __replace__ = _replace
+
+    def _share(self, nbytes: int) -> str:
+        return f", {100 * nbytes / self.dense:.1f} % of dense gradients" if self.dense else ""
+
     def __str__(self) -> str:
-        share = f", {100 * self.sent / self.dense:.1f} % of dense gradients" if self.dense else ""
-        parts = [f"sent {megabytes(self.sent)} MB{share}"]
+        parts = [f"sent {megabytes(self.sent)} MB{self._share(self.sent)}"]
         off_node = self.off_node or self.sent - self.within_node  # stored counts may lack it
         if off_node < self.sent:
             within = megabytes(self.sent - off_node)
             parts.append(f"{megabytes(off_node)} MB to other nodes, {within} MB within the node")
+        if self.other:
+            parts.append(f"{megabytes(self.other)} MB for start, saves, evaluations and buffers")
+            parts.append(f"in total {megabytes(self.total)} MB{self._share(self.total)}")
+            if 0 < self.total_off_node < self.total and off_node < self.sent:
+                parts[-1] += f", {megabytes(self.total_off_node)} MB to other nodes"
         if self.encoding:
             parts.append(f"{self.encoding:.1f} s compressing")
         if self.residual:

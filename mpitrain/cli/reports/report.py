@@ -132,7 +132,8 @@ def sent(rows):
     """Say what its compressor or synchronizer did, if the program has recorded it."""
     told = next((row["traffic"] for row in reversed(rows)
                  if row.get("traffic") and isinstance(row["traffic"], dict)), None)
-    return [str(Traffic(*(told.get(name) or 0 for name in Traffic._fields)))] if told else []
+    names = *Traffic._fields, "other", "other_off_node"
+    return [str(Traffic(**{name: told.get(name) or 0 for name in names}))] if told else []
 
 
 def curves(rows):
@@ -166,7 +167,8 @@ def ddp(ranks):
     lines = ["", f"DistributedDataParallel on {ranks[0].size} rank{'s' * (ranks[0].size > 1)}, "
              f"{megabytes(found['nbytes'], 2)} MB of gradients"]
     if "traffic" in ranks[0].facts:  # of mt.register_compression or mt.register_synchronizer
-        sizes = Traffic(*ranks[0].facts["traffic"]["nbytes"], 0, 0, 0, 0)
+        noted = ranks[0].facts["traffic"]
+        sizes = Traffic(*noted["nbytes"], 0, 0, 0, 0, other=noted.get("other", 0))
         lines.append(f"up to its last recorded step, rank {ranks[0].rank} {sizes}")
         if totals := [split.total for split in splits(ranks[0])[1:]]:  # a median hides local SGD
             lines.append(f"mean step {1e3 * statistics.fmean(totals):.2f} ms")

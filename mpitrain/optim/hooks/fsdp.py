@@ -13,8 +13,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from mpitrain import compressors, synchronizers
+from mpitrain.comm.metered import metered
 from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.replicas import broadcast_named, compare, differing
+from mpitrain.compressors.stats import Meter
 from mpitrain.config import check_choice
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.optim.hooks import fsdp_checkpoint
@@ -82,8 +84,9 @@ class FSDPState(RegisteredMethod):
         comm = group.rank_set.comm if hasattr(group, "rank_set") else comm_of(group)
         trained = dict(zip(self._names, self._params, strict=True))
         check_copies(trained, self._options["compressor"], comm, self._shard_comm)
-        self._equalize_replicas(comm)
-        self._create_strategy(model, comm, self._shards, dtensors=self._dtensors)
+        meter = Meter(comm.size, comm.nodes, comm.rank)
+        self._equalize_replicas(metered(comm, meter))
+        self._create_strategy(model, comm, self._shards, dtensors=self._dtensors, meter=meter)
         self._strategy.checks.warns &= self._shard_comm.rank == 0
         reducer = ShardReducer(
             units=units,

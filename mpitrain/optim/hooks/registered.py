@@ -24,7 +24,7 @@ from torch.optim.optimizer import (
 
 from mpitrain import compressors, trace
 from mpitrain.comm import replicas
-from mpitrain.compressors.stats import Traffic
+from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.hooks.discarded_gradients import DiscardedGradients, all_cleared
@@ -99,6 +99,7 @@ class RegisteredMethod:
         comm: Any,
         params: Parameters,
         dtensors: Parameters | None = None,
+        meter: Meter | None = None,
     ) -> None:
         """Set up the method on `params`, which all ranks of `comm` hold. Collective."""
         self.comm, options, optimizer = comm, self._options, self._optimizer
@@ -127,6 +128,7 @@ class RegisteredMethod:
             cleanup=cleanup,
             others=params,
             dtensors=dtensors,
+            meter=meter,
         )
         cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
         replaces_step = isinstance(strategy.rounds, LocalRounds) and strategy.rounds.replaces_step
@@ -315,7 +317,10 @@ class RegisteredMethod:
         if strategy.step() and strategy.rounds.local and isinstance(strategy.rounds, LocalRounds):
             self._compare_replicas(strategy.rounds)
         if trace.on:
-            trace.note("traffic", nbytes=strategy.nbytes)
+            self._trace_traffic()
+
+    def _trace_traffic(self) -> None:
+        trace.note("traffic", nbytes=self._strategy.nbytes, other=self._strategy.other_nbytes)
 
     def _compare_replicas(self, rounds: LocalRounds) -> None:
         """Report a mismatch that this round's status has shown, and set the next checksum."""
@@ -465,6 +470,7 @@ class RegisteredMethod:
                 with strategy.model_average.on_replica():
                     self._step()
             yield strategy
+        self._trace_traffic()  # no step may follow
 
     def _open(self) -> Strategy:
         if not self._release.alive:

@@ -121,16 +121,18 @@ class ModelAverage:
                 for name, old in evaluated.items()
             )
 
-    def average(self, stand_ins: Named) -> int:
+    def average(self, stand_ins: Named, comm: Comm | None = None) -> int:
         """Average the weights that differ, and return their bytes. Collective.
 
-        `stand_ins`, such as master weights, are averaged in place of their parameters.
+        `stand_ins`, such as master weights, are averaged in place of their parameters. `comm` has
+        our ranks, and carries the weights in place of our own.
         """
-        return self._average({name: stand_ins.get(name, x) for name, x in self._apart().items()})
+        tensors = {name: stand_ins.get(name, x) for name, x in self._apart().items()}
+        return self._average(tensors, comm or self._comm)
 
-    def _average(self, tensors: Named) -> int:
+    def _average(self, tensors: Named, comm: Comm) -> int:
         groups = by_sharding(tensors, self._shardings)
-        return sum(average_tensors([tensors[n] for n in names], self._comm) for names in groups)
+        return sum(average_tensors([tensors[n] for n in names], comm) for names in groups)
 
     @contextmanager
     def on_replica(self) -> Iterator[None]:
@@ -177,7 +179,7 @@ class ModelAverage:
         else:
             tensors = {**trainable, **apart, **self._named_buffers()}
             self._replica = _copies(tensors)
-            self._average({name: param.data for name, param in apart.items()})
+            self._average({name: param.data for name, param in apart.items()}, self._comm)
             self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
         self._tensors = tensors

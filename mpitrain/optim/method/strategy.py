@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary, WeakMethod
 import torch
 
 from mpitrain import compressors
+from mpitrain.comm.metered import metered, metered_channel
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.compat import context_type
@@ -59,7 +60,7 @@ class Strategy:
 
     set_hooks(on) attaches or detaches the gradient hooks. Closing `cleanup` releases the channels.
     `others` are the model's parameters that all ranks share, whether trained or not. Under FSDP2,
-    `params` and `others` are the shards of `dtensors`.
+    `params` and `others` are the shards of `dtensors`. `meter` may hold earlier counts.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class Strategy:
         cleanup: ExitStack,
         others: Named,
         dtensors: Named | None = None,
+        meter: Meter | None = None,
     ) -> None:
         compressor, synchronizer = options["compressor"], options["synchronizer"]
         self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
@@ -103,10 +105,12 @@ class Strategy:
         dense = BSP(self.channel, options["algorithm"], flags)
         self.flags_channel = dense.flags  # for host tensors, which must not wait for a device
         self.transport: BSP | CompressedTransport = dense
-        self.buffers = self._model_buffers = Buffers(model, options["buffers"], self.channel)
+        self._meter = meter or Meter(comm.size, comm.nodes, comm.rank)
+        self.metered_comm = metered(comm, self._meter)  # for all that is sent beside the rounds
+        channel = metered_channel(self.channel, self.gradient_comm, self._meter)
+        self.buffers = self._model_buffers = Buffers(model, options["buffers"], channel)
         self.rounds: Rounds = EveryStep()
         self.codecs: dict[int, Compressor] = {}  # by parameter index
-        self._meter = Meter(comm.size, comm.nodes, comm.rank)
         self._nbytes = sum(param.nbytes for param in params if param.requires_grad)
         # Not a method, through which `cleanup` would keep this object and the model alive.
         self._loss_scale = lambda: 1.0 if sync.scaler is None else sync.scaler.get_scale()
@@ -124,7 +128,7 @@ class Strategy:
     def _add_model_average(self, model: torch.nn.Module, others: Named, shardings: Any) -> None:
         trained = dict(zip(self._names, self._params, strict=True))
         self.model_average = ModelAverage(
-            self._comm, self.rounds, model, trained, others, self._model_buffers, shardings
+            self.metered_comm, self.rounds, model, trained, others, self._model_buffers, shardings
         )
         self.state.attach(
             optimizer=self._optimizer,
@@ -184,7 +188,8 @@ class Strategy:
         compressor, synchronizer = compressor_of(options), options["synchronizer"]
         if self.between_nodes:
             dense = BSP(self._open_channel("moves"), options["algorithm"])
-            buffers = self._model_buffers = Buffers(model, options["buffers"], dense.lane)
+            channel = metered_channel(dense.lane, comm, self._meter)
+            buffers = self._model_buffers = Buffers(model, options["buffers"], channel)
         jobs = self._traits.between if isinstance(self._traits.between, JobGroup) else None
         if compressor is not None and comm.size > 1 and not jobs:
             whole = self._dtensors or params  # what is small must not depend on the mesh
@@ -231,7 +236,8 @@ class Strategy:
             check_averageable(self._dtensors or self._params)
 
     def _average_model(self, params: Sequence[torch.Tensor]) -> int:
-        return self.model_average.average(dict(zip(self._names, params, strict=True)))
+        stand_ins = dict(zip(self._names, params, strict=True))
+        return self.model_average.average(stand_ins, self._comm)  # the caller counts these bytes
 
     def _open_pipeline(self, lockstep: bool) -> None:
         comm, codecs = self._comm, list(self.codecs.values())
@@ -331,7 +337,7 @@ class Strategy:
 
     def _mean(self, flat: torch.Tensor) -> None:
         channel = self._dense.lane if self.stateful else self.channel
-        channel.all_reduce(flat, what="residuals").wait()
+        metered_channel(channel, self._comm, self._meter).all_reduce(flat, what="residuals").wait()
 
     def advance(self) -> None:
         """Call it after launching a bucket. Collective on a torch process group.
@@ -427,6 +433,10 @@ class Strategy:
         return int(meter.sent if self._counts_messages else meter.dense), int(meter.dense)
 
     @property
+    def other_nbytes(self) -> int:
+        return int(self._meter.other)
+
+    @property
     def _counts_messages(self) -> bool:
         return bool(self.state.parts or self.rounds.local)
 
@@ -441,7 +451,8 @@ class Strategy:
         gain, late = getattr(self._tuner, "gain", 0.0), getattr(rounds.clerk, "late", 0)
         off_node = meter.off_node if self._counts_messages else self.dense_off_node
         counts = late, int(meter.within_node), meter.skipped, int(off_node)
-        return Traffic(*self.nbytes, meter.seconds, residual, rounds.drift, gain, *counts)
+        items = *self.nbytes, meter.seconds, residual, rounds.drift, gain, *counts
+        return Traffic(*items, other=self.other_nbytes, other_off_node=int(meter.other_off_node))
 
     def drain(self) -> None:
         """End the round and wait for all messages. Collective."""
@@ -455,7 +466,7 @@ class Strategy:
         self.model_average.rewind_generators()
         self.state.average(self._mean)
         if self.rounds.local:
-            average_optimizer_state(self._optimizer, self._comm)
+            average_optimizer_state(self._optimizer, self.metered_comm)
 
     def check_round_ended(self, caller: str, within_step: bool = False) -> None:
         """Call it before another library's save, which may have read the weights already."""
@@ -470,7 +481,7 @@ class Strategy:
         self.model_average.forget_evaluation()
 
     def continue_from(self, old: "Strategy") -> None:
-        """Take over the state and the counters of a drained Strategy with other parameters."""
+        """Take over the state of a drained Strategy with other parameters and the same meter."""
         names = dict(zip(map(id, self._params), self._names, strict=True))
         old_names = zip(old._names, old._params, strict=True)
         new_names = {name: names.get(id(param), name) for name, param in old_names}
@@ -479,7 +490,6 @@ class Strategy:
         self.state.averaged = old.state.averaged
         self.drift.fired = old.drift.fired
         self.checks.given, self.state.expected = old.checks.given, old.state.expected
-        vars(self._meter).update(vars(old._meter))
 
 
 def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
