@@ -31,7 +31,7 @@ from mpitrain.gradients import arena
 
 SHARE = 0.05  # of top-k: less than a dense all-reduce on up to 20 ranks
 CLOSE = {"rtol": 0, "atol": 1e-6}  # top-k sends float32, and everything else is float64
-pytestmark = [pytest.mark.filterwarnings("ignore:compressor=.*does not pay"), pytest.mark.mpi]
+pytestmark = pytest.mark.mpi
 
 
 @pytest.fixture(scope="module")

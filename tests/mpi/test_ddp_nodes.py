@@ -14,11 +14,7 @@ import mpitrain as mt
 from mpitrain.comm.process_group import comm_of
 from mpitrain.gradients import arena
 
-pytestmark = [
-    pytest.mark.mpi(min_size=4),
-    pytest.mark.four_ranks,
-    pytest.mark.filterwarnings("ignore:compressor=.*does not pay"),
-]
+pytestmark = [pytest.mark.mpi(min_size=4), pytest.mark.four_ranks]
 SHAPES = (64, 128), (16, 16), (33, 61), (24, 32), (48, 64)
 TIMEOUT = timedelta(seconds=77)
 RELEASED = Path(__file__).parents[1] / "pure/released/ddp-hook-f4c27bb.pt"

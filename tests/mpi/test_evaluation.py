@@ -23,8 +23,7 @@ from mpitrain.errors import UsageError
 from mpitrain.optim.consistency import DriftCheck
 
 DILOCO = mt.DiLoCo(every=4)
-pytestmark = [pytest.mark.filterwarnings("ignore:compressor=.*does not pay"), pytest.mark.mpi]
-pytestmark += [pytest.mark.long]
+pytestmark = [pytest.mark.mpi, pytest.mark.long]
 
 
 @pytest.fixture(scope="module", autouse=True)

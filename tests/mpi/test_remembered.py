@@ -164,7 +164,6 @@ def test_what_was_chosen_for_something_else_is_left(comm, saved, model, options)
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:compressor=.*does not pay")
 @pytest.mark.parametrize(
     "step, options",
     [

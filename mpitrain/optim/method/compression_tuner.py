@@ -27,7 +27,10 @@ MIN_SPEEDUP = 1.03  # less than this is noise
 
 @dataclass
 class CompressionBenchmark:
-    """Times one message dense and compressed, and warns if the compressor `name` is slower."""
+    """Times one message dense and compressed, and warns if the compressor `name` is slower.
+
+    A released name: the library does not run it.
+    """
 
     dense: Callable[[Any], Work]
     compressed: Callable[[Any], Work]
@@ -83,7 +86,7 @@ class CompressionTuner:
         self._steps, self._last_time = -WARMUP_STEPS, 0.0
         self._seconds = torch.zeros(2, TRIALS // 2, dtype=torch.float64, device="cpu")
 
-    def step(self, warns: bool) -> None:
+    def step(self, warns: bool = False) -> None:
         self._steps += 1
         if not 0 <= self._steps <= TRIAL_STEPS * TRIALS:
             return

@@ -4,7 +4,6 @@
 the ranks synchronize. `state` is what a checkpoint holds of both.
 """
 
-import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -28,7 +27,7 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients import left_behind
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.consistency import DriftCheck
-from mpitrain.optim.method.compression_tuner import CompressionBenchmark, CompressionTuner
+from mpitrain.optim.method.compression_tuner import CompressionTuner
 from mpitrain.optim.method.method_state import CODEC, MethodState, renamed
 from mpitrain.optim.method.model_average import ModelAverage, Named
 from mpitrain.optim.method.residual_carryover import ResidualCarryover
@@ -117,11 +116,11 @@ class Strategy:
         self.carryover = ResidualCarryover(params, self._loss_scale)
         cleanup.callback(self.carryover.remove_hooks)
         self.state = MethodState(comm, names, options, self.carryover)
-        self._tuner: CompressionBenchmark | CompressionTuner | None = None
+        self._tuner: CompressionTuner | None = None
         if self.stateful:
             self._combine(model, dense)
             self.state.set_template(self._dtensors or params, compressor_of(options))
-        self._configure_compression(dense)
+        self._configure_compression()
         self._add_model_average(model, others, shardings)
         self._add_checks(others)
 
@@ -154,7 +153,7 @@ class Strategy:
         self.sees_discards = self.keeps_state and self._options["schedule"] not in DEFERRED
         self._discarded: list[int] = []  # the parameters without a gradient in this step
 
-    def _configure_compression(self, dense: BSP) -> None:
+    def _configure_compression(self) -> None:
         feedback = any(codec.feedback for codec in self.codecs.values())
         traits = [compressors.traits_of(codec) for codec in self.codecs.values()]
         self.needs_scale = feedback or any(each.needs_loss_scale for each in traits)
@@ -170,18 +169,9 @@ class Strategy:
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
         if self.codecs and not self.between_nodes:
             self.layout = {"codes": self.codecs, "apart": True, "part": inf}
-            if self._comm.control.timed:
-                self._add_tuner(dense)
-
-    def _add_tuner(self, dense: BSP) -> None:
-        codec = dominant_compressor(self.codecs, self._params)
-        if isinstance(codec, Auto):
-            self._tuner = CompressionTuner(codec.use, self._max, self.over_nccl)
-        elif codec is not None and not self.over_nccl:  # the host does not see NCCL's times
-            starts, device = (dense.start, self.transport.start), self._params[0].device
-            self._tuner = CompressionBenchmark(*starts, self._max, device, repr(codec))
-            if self._options["compressor"] is None:  # the synchronizer's own
-                self._tuner.remedy = "on such a link, leave out the synchronizer that uses it"
+            codec = dominant_compressor(self.codecs, self._params)
+            if isinstance(codec, Auto) and comm.control.timed:
+                self._tuner = CompressionTuner(codec.use, self._max, self.over_nccl)
 
     def _combine(self, model: torch.nn.Module, dense: BSP) -> None:
         comm, params, options, buffers = self._comm, self._params, self._options, self.buffers
@@ -407,8 +397,7 @@ class Strategy:
         if round_ended and self.rounds.local and self.rounds.level and not self.rounds.uneven:
             self.drift.sample(self._optimizer, others=True)
         if round_ended and self._tuner is not None:
-            shares_cores = self._comm.local_size > (os.cpu_count() or 1)  # times mislead
-            self._tuner.step(warns=self._comm.rank == 0 and not shares_cores)
+            self._tuner.step()
         return round_ended
 
     def zero_grad(self) -> None:
@@ -448,10 +437,10 @@ class Strategy:
     def traffic(self) -> Traffic:
         meter, rounds = self._meter, self.rounds
         residual = self.state.residual_norm()
-        gain, late = getattr(self._tuner, "gain", 0.0), getattr(rounds.clerk, "late", 0)
+        late = getattr(rounds.clerk, "late", 0)
         off_node = meter.off_node if self._counts_messages else self.dense_off_node
         counts = late, int(meter.within_node), meter.skipped, int(off_node)
-        items = *self.nbytes, meter.seconds, residual, rounds.drift, gain, *counts
+        items = *self.nbytes, meter.seconds, residual, rounds.drift, 0.0, *counts
         return Traffic(*items, other=self.other_nbytes, other_off_node=int(meter.other_off_node))
 
     def drain(self) -> None:

@@ -1,87 +1,24 @@
-"""Whether a compressor pays: measured once, told once, kept where a run can be read."""
+"""compressor="auto", and what a report says of the bytes of a method."""
 
-import itertools
 import json
 import threading
-import warnings
 
 import pytest
 import torch
-from patience import Clock
 
 import mpitrain as mt
 from mpitrain.cli.reports import report
 from mpitrain.comm import threaded
 from mpitrain.compressors.stats import Traffic
 from mpitrain.errors import UsageError
-from mpitrain.gradients.bucket_assignment import prices
 from mpitrain.optim.method import compression_tuner
 from mpitrain.optim.method.compression_tuner import (
-    BENCHMARK_STEP,
     TRIAL_STEPS,
     TRIALS,
     WARMUP_STEPS,
-    CompressionBenchmark,
     CompressionTuner,
 )
 from mpitrain.runtime.progress import record
-
-
-class Slept:
-    """The Work of a message that takes so many seconds."""
-
-    def __init__(self, clock, seconds):
-        self.clock, self.seconds = clock, seconds
-
-    def wait(self, timeout=None, block=False):
-        self.clock.sleep(self.seconds)
-
-
-@pytest.mark.parametrize("dense, coded, pays", [(0.02, 0.002, True), (0.002, 0.02, False)])
-def test_a_compressor_that_does_not_pay_is_told_once(monkeypatch, dense, coded, pays):
-    sent, clock = [], Clock()
-    monkeypatch.setattr(prices, "time", clock)
-
-    def way(name, seconds):
-        return lambda part: sent.append((name, part.span.nbytes)) or Slept(clock, seconds)
-
-    found = CompressionBenchmark(
-        way("dense", dense), way("coded", coded), lambda values: None, torch.device("cpu"), "'int8'"
-    )
-    with warnings.catch_warnings(record=True) as told:
-        warnings.simplefilter("always", UserWarning)
-        for step in range(3 * BENCHMARK_STEP):
-            found.step(warns=True)
-            assert bool(sent) == (step >= BENCHMARK_STEP - 1)
-    assert found.gain == pytest.approx(dense / coded)
-    assert [name for name, _ in sent].count("dense") == len(sent) / 2
-    assert {nbytes for _, nbytes in sent} == ({32 << 10} if pays else {32 << 10, 1 << 20})
-    assert [str(one.message) for one in told if "leave it out" in str(one.message)] == [
-        str(one.message) for one in told
-    ]
-    assert len(told) == (not pays) and not any("times" in str(one.message) for one in told)
-
-
-@pytest.mark.parametrize(
-    "dense, coded",
-    [([1], [1.5]), ([1, 1, 1, 30], [20]), ([1], [20, 20, 20, 1])],
-    ids=["a small loss", "one slow dense message", "one fast compressed message"],
-)
-def test_no_warning_rests_on_uncertain_times(monkeypatch, dense, coded):
-    clock = Clock()
-    monkeypatch.setattr(prices, "time", clock)
-    monkeypatch.setattr(prices, "WINDOW", 1)
-
-    def way(times):
-        seconds = itertools.cycle(times)
-        return lambda part: Slept(clock, next(seconds) / 1e4)
-
-    found = CompressionBenchmark(way(dense), way(coded), id, torch.device("cpu"), "'int8'")
-    with warnings.catch_warnings(record=True) as told:
-        warnings.simplefilter("always")
-        for _ in range(BENCHMARK_STEP):
-            found.step(warns=True)
-    assert found.gain < 1 and not told
 
 
 def test_a_report_says_what_a_method_has_sent(tmp_path, capsys):
