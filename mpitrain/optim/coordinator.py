@@ -232,7 +232,8 @@ class Coordinator:
     def finish(self, average: bool) -> None:
         """Complete everything in flight and gather sharded state. Collective.
 
-        With `average`, optimizer state that differs between ranks is averaged too.
+        With `average`, optimizer state that differs between ranks is averaged too. Residuals are
+        not, because `close()` drops them.
         """
         groups, known = self.replica.optimizer.param_groups, self.replica.ids
         all_groups = list(groups)  # updates in flight were computed without the new groups
@@ -242,7 +243,10 @@ class Coordinator:
                 self.gradients.settle(self.changes.unchanged_on_all_ranks)
             self.gradients.end()
             self.update.close()
-            (self.strategy.average if average else self.strategy.drain)()
+            if average:
+                self.strategy.average(residuals=False)
+            else:
+                self.strategy.drain()
         finally:
             groups[:] = all_groups
         self.joining.close()

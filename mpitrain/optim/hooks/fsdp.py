@@ -59,7 +59,7 @@ class FSDPState(RegisteredMethod):
         stages = model if isinstance(model, list) else []
         model = torch.nn.ModuleList(model) if isinstance(model, list) else model
         reshard(model)
-        self._model, self._is_averaged = model, False
+        self._model = model
         self._dtensors = _named_dtensors(model, is_list=bool(stages))
         _check_parameters(self._dtensors)
         super().__init__(self._dtensors, optimizer, compressor, synchronizer, scaler)
@@ -119,13 +119,8 @@ class FSDPState(RegisteredMethod):
             self._shards[name].requires_grad = param.requires_grad
 
     def _begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._is_averaged = False
         self._follow_shards()
         super()._begin_step(args, kwargs)
-
-    def _step(self) -> None:
-        self._is_averaged = False
-        super()._step()
 
     def _finite_on_all_ranks(self, gradients: list[Tensor]) -> bool:
         finite = torch.tensor([float(super()._finite_on_all_ranks(gradients))], device="cpu")
@@ -143,7 +138,8 @@ class FSDPState(RegisteredMethod):
         with super()._between_steps() as strategy:
             if self._owns_buffers:  # the program may have updated them after the round's last step
                 with strategy.model_average.on_replica():
-                    strategy.buffers.synchronize()
+                    if strategy.model_average.buffers_differ():
+                        strategy.buffers.synchronize()
             yield strategy
 
     @contextmanager
@@ -170,13 +166,7 @@ class FSDPState(RegisteredMethod):
         All ranks must call it. It ends a round of local steps and averages the state of the
         replicas, the optimizer's too, so take the state dicts of model and optimizer afterwards.
         """
-        if self._is_averaged:  # a second mean may round differently
-            self._open().model_average.rewind_generators()
-            self._strategy.check_save()
-        else:
-            super().full_state_dict()
-            self._is_averaged = True
-        return fsdp_checkpoint.join(self._own_state(), self._dtensors, self._shard_comm)
+        return fsdp_checkpoint.join(super().full_state_dict(), self._dtensors, self._shard_comm)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict` or `full_state_dict`, on all ranks."""
@@ -189,7 +179,6 @@ class FSDPState(RegisteredMethod):
                 warn(problem)
             state_dict = unpack(state_dict, warns)
             state_dict = fsdp_checkpoint.split(state_dict, self._saved_as(state_dict), self._place)
-        self._is_averaged = False
         super().load_state_dict(state_dict)
 
     def _read_entry(self, directory: Any, key: str) -> dict[str, Any]:

@@ -128,6 +128,17 @@ class MethodState:
     def residual_norm(self) -> float:
         return hypot(*(part.norm() for kind, part in self.parts if kind in RESIDUALS))
 
+    def is_still_averaged(self, checksum: Callable[[], int | None]) -> bool:
+        """Say whether no rank has stepped since `average`, and some values are equal. Collective.
+
+        checksum() returns their digest, or None if it is unknown.
+        """
+        own = checksum() if self.averaged else None
+        values = [1, 0, 0] if own is None else [0, own, -own]
+        maxima = torch.tensor(values, dtype=torch.float64, device="cpu")
+        unknown, highest, negated_lowest = self._comm.all_reduce(maxima, "max").tolist()
+        return not unknown and bool(highest == -negated_lowest)
+
     def average(self, mean: Callable[[Tensor], None]) -> None:
         """Average the residuals with the in-place all-reduce `mean`."""
         if isinstance(self._transport, CompressedTransport):

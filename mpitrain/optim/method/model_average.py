@@ -245,6 +245,11 @@ class ModelAverage:
         tolerance = 4 * torch.finfo(tensor.dtype).eps
         return are_close(self._sketches[name], sketch(tensor.detach().flatten()), tolerance)
 
+    def buffers_differ(self) -> bool:
+        """Say whether any buffer that is to be equal differs between ranks. Collective."""
+        digests = {name: digest(memory_of(x)) for name, x in self._named_buffers().items()}
+        return bool(digests) and bool(differing(digests, self._comm))
+
     def _named_buffers(self) -> Named:
         return {f"buffer {index}": buffer for index, buffer in enumerate(self._buffers.tensors())}
 

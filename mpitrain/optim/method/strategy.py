@@ -36,7 +36,7 @@ from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.step_checks import IdleOptimizerCheck
 from mpitrain.runtime.exit_hooks import on_shutdown
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
-from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state
+from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state, state_digest
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.local_steps.replica import check_averageable
@@ -44,6 +44,7 @@ from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
 from mpitrain.synchronizers.transports.bsp import BSP
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import sharding_ids
 from mpitrain.utils.gpu_streams import SharedStreams, is_capturing
 from mpitrain.utils.optimizer_list import check_not_zero
@@ -326,6 +327,8 @@ class Strategy:
                 self._cleanup.callback(handle.remove)
 
     def _mean(self, flat: torch.Tensor) -> None:
+        if self.state.is_still_averaged(lambda: digest(flat)):
+            return
         channel = self._dense.lane if self.stateful else self.channel
         metered_channel(channel, self._comm, self._meter).all_reduce(flat, what="residuals").wait()
 
@@ -449,12 +452,18 @@ class Strategy:
         if self.stateful:
             self._pipeline.wait_all()
 
-    def average(self) -> None:
-        """Drain, then average residuals and per-rank optimizer state. Collective."""
+    def average(self, residuals: bool = True) -> None:
+        """Drain, then average per-rank optimizer state, and `residuals`. Collective.
+
+        What has been averaged is not sent again, unless a step, a load or the program changed it.
+        """
         self.drain()
         self.model_average.rewind_generators()
-        self.state.average(self._mean)
-        if self.rounds.local:
+        checksum = partial(state_digest, self._optimizer)
+        averages_optimizer = self.rounds.local and not self.state.is_still_averaged(checksum)
+        if residuals:
+            self.state.average(self._mean)
+        if averages_optimizer:
             average_optimizer_state(self._optimizer, self.metered_comm)
 
     def check_round_ended(self, caller: str, within_step: bool = False) -> None:

@@ -21,7 +21,7 @@ from mpitrain.utils.optimizer_list import (
     state_holders,
 )
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.subclasses import data_of, has_only_codes
+from mpitrain.utils.subclasses import data_of, has_only_codes, is_wrapper
 from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
 
@@ -84,6 +84,19 @@ def _to_device(param: torch.Tensor, moved: dict[Any, Any], value: object) -> obj
     if (key := (id(value), param.device)) not in moved:
         moved[key] = value.to(param.device)
     return sharded_like(param, moved[key]) if is_shard else moved[key]
+
+
+def state_digest(optimizer: Optimizer) -> int | None:
+    """Return a checksum of this rank's state, or None if a tensor in it cannot be read. Local."""
+    summary = []
+    for holder in state_holders(optimizer):
+        for values in _state_values(holder):
+            leaves = [data for value in values for data in data_of(shard_of(value))]
+            tensors = filter(torch.is_tensor, leaves)
+            if any(is_wrapper(x) or x.layout is not torch.strided for x in tensors):
+                return None
+            summary.append([digest(x) if torch.is_tensor(x) else x for x in leaves])
+    return _checksum(summary)
 
 
 def compare_state(optimizer: Optimizer, comm: Comm) -> tuple[bool, bool]:
