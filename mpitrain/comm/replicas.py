@@ -177,6 +177,7 @@ def average_tensors(tensors: Sequence[torch.Tensor], comm: Comm) -> int:
         comm.all_reduce(flat, op="mean")
         for tensor, mean in flatten.split(flat, bucket):
             tensor.copy_(mean)
+        flat = mean = None  # freed before the next is allocated
     return sum(tensor.nbytes for tensor in tensors)
 
 

@@ -348,7 +348,7 @@ class RegisteredMethod:
 
         All ranks must enter it. See `DistributedOptimizer.averaged_model`.
         """
-        return self._open().model_average.temporarily()
+        return self._open().model_average.temporarily(within_step=bool(self._stepped))
 
     @torch_compat.never_compile
     def synchronize(self) -> None:

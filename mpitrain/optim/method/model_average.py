@@ -3,6 +3,7 @@
 Within `ModelAverage.temporarily` the model holds the mean, and this rank's replica waits in host
 memory. A save there ends the round on the replica, as it would outside. The checkpoint then holds
 the evaluated mean as its model, and the weights to continue from in the method's state.
+After a round the replicas are equal, and only what may differ from the mean is copied.
 
 Weights are replaced only in training mode, because `eval()` may merge or cache them.
 """
@@ -22,12 +23,14 @@ from torch.nn import Module
 from mpitrain.comm.replicas import average_tensors, differing
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.gradients.buffers import Buffers
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import JobRounds, Rounds
 from mpitrain.utils.digests import are_close, digest, holds_floats, sketch
 from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.gpu_threads import gpu_type
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.subclasses import is_wrapper
 from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
 
@@ -55,7 +58,7 @@ class ModelAverage:
         self._warned = False
         self._restore_generators: Callable[[], None] | None = None  # set within `temporarily`
         self._tensors: Named = {}  # those that hold the mean
-        self._replica: Named = {}  # their own values
+        self._replica: dict[str, Tensor] = {}  # their own values, where these may be others
         self._digests: dict[str, int] = {}  # of the mean
         self._sketches: Named = {}  # the same, of weights that a change of mode may round
         self._evaluated: Named = {}  # sketches of the mean within a round, until the next step
@@ -83,8 +86,11 @@ class ModelAverage:
         self._evaluated, self.left_evaluated = {}, False
 
     @contextmanager
-    def temporarily(self) -> Iterator[None]:
-        """Put the mean into the model; afterwards restore replica and generators. Collective."""
+    def temporarily(self, within_step: bool = False) -> Iterator[None]:
+        """Put the mean into the model; afterwards restore replica and generators. Collective.
+
+        `within_step`: only some of the model's optimizers have stepped.
+        """
         if self._restore_generators is not None:
             yield
             return
@@ -94,11 +100,12 @@ class ModelAverage:
             at_exit.callback(self._put_replica)
             if averages:
                 with self._training_mode():
-                    self._put_mean()
+                    self._put_mean(within_step)
             yield
             if averages:
                 with self._training_mode():
-                    changed = (self._tensors.keys() - self._unchanged()) & self._trained.keys()
+                    trained = self._tensors.keys() & self._trained.keys()
+                    changed = trained.difference(self._unchanged(self._trained))
                     if any(self._comm.all_gather_object(bool(changed))):
                         self.forget_evaluation()
                         self.synchronize()  # or the program's change would count as a local update
@@ -127,7 +134,8 @@ class ModelAverage:
         `stand_ins`, such as master weights, are averaged in place of their parameters. `comm` has
         our ranks, and carries the weights in place of our own.
         """
-        tensors = {name: stand_ins.get(name, x) for name, x in self._apart().items()}
+        shared = self._tensors.keys() - self._replica.keys()  # they differ only by the program
+        tensors = {n: stand_ins.get(n, x) for n, x in self._apart().items() if n not in shared}
         return self._average(tensors, comm or self._comm)
 
     def _average(self, tensors: Named, comm: Comm) -> int:
@@ -138,11 +146,11 @@ class ModelAverage:
     def on_replica(self) -> Iterator[None]:
         """Let the block work on this rank's own weights, also within `temporarily`."""
         with self._training_mode():
-            mean = _copies(self._tensors)
-            _write(self._tensors, self._replica)
-            yield
-            self._replica = _copies(self._tensors)
-            _write(self._tensors, mean)
+            _swap(self._tensors, self._replica)
+            try:
+                yield
+            finally:
+                _swap(self._tensors, self._replica)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the weights to continue from, where the model holds others. Local."""
@@ -151,7 +159,7 @@ class ModelAverage:
                 "replaces": digest(memory_of(self._tensors[name])),
                 "values": self._replica[name],
             }
-            for name in self._unchanged()
+            for name in self._unchanged(self._replica)
             if digest(self._replica[name]) != self._digests[name]
         }
 
@@ -168,9 +176,10 @@ class ModelAverage:
             with self._training_mode():
                 _write(tensors, {name: state[name]["values"] for name in names})
 
-    def _put_mean(self) -> None:
+    def _put_mean(self, within_step: bool) -> None:
         apart = self._apart()
         trainable = {name: param for name, param in self._trained.items() if param.requires_grad}
+        merged = {id(x) for module in self._mode_dependent() for x in module.parameters(False)}
         if isinstance(self._rounds, JobRounds):
             named = *self._model.named_parameters(), *self._model.named_buffers()
             tensors = {name: x for name, x in named if x.layout is torch.strided}
@@ -178,22 +187,34 @@ class ModelAverage:
             self._rounds.put_shared_model()
         else:
             tensors = {**trainable, **apart, **self._named_buffers()}
-            self._replica = _copies(tensors)
+            buffers_differ = self.buffers_differ()
+            copied = tensors
+            if not (apart or within_step) and self._is_round_over():
+                copied = {name: x for name, x in tensors.items() if id(x) in merged}
+                copied |= self._named_buffers() if buffers_differ else {}
+            self._replica = _copies(copied)
             self._average({name: param.data for name, param in apart.items()}, self._comm)
-            self._buffers.synchronize()
+            if buffers_differ:
+                self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
         self._tensors = tensors
         moving = () if self._rounds.level or self._comm.rank else trainable.keys() & self._params
         self._evaluated = {name: sketch(trainable[name].detach().flatten()) for name in moving}
         self.left_evaluated = False
-        merged = {id(x) for module in self._mode_dependent() for x in module.parameters(False)}
         frozen = apart.keys() - trainable.keys()
         rounded = [n for n, x in tensors.items() if id(x) in merged or merged and n in frozen]
         self._sketches = {name: sketch(tensors[name].detach().flatten()) for name in rounded}
 
+    def _is_round_over(self) -> bool:
+        """Say whether a synchronization would leave the weights as they are."""
+        rounds = self._rounds
+        # A method that replaces the step may have equal replicas and updates in flight.
+        return isinstance(rounds, LocalRounds) and rounds.level and not rounds.replaces_step
+
     def _put_replica(self) -> None:
         with self._training_mode():
-            _write(self._tensors, {name: self._replica[name] for name in self._unchanged()})
+            unchanged = self._unchanged(self._replica)
+            _write(self._tensors, {name: self._replica[name] for name in unchanged})
         self.rewind_generators()
         self._tensors, self._replica, self._restore_generators = {}, {}, None
 
@@ -233,9 +254,9 @@ class ModelAverage:
                 )
         return apart
 
-    def _unchanged(self) -> list[str]:
+    def _unchanged(self, among: Named) -> list[str]:
         """Return the tensors that still hold the mean. The program has written to the others."""
-        return [name for name, tensor in self._tensors.items() if self._holds_mean(name, tensor)]
+        return [n for n, x in self._tensors.items() if n in among and self._holds_mean(n, x)]
 
     def _holds_mean(self, name: str, tensor: Tensor) -> bool:
         if digest(memory_of(tensor)) == self._digests[name]:
@@ -276,13 +297,37 @@ def _set_modes(modes: list[tuple[Module, bool]]) -> None:
             module.train()
 
 
-def _copies(tensors: Named) -> Named:
+def _copies(tensors: Named) -> dict[str, Tensor]:
     return {name: memory_of(tensor).to("cpu", copy=True) for name, tensor in tensors.items()}
 
 
 def _write(tensors: Named, values: Named) -> None:
     for name in tensors.keys() & values.keys():
         memory_of(tensors[name].data).copy_(values[name])
+
+
+def _swap(tensors: Named, values: dict[str, Tensor]) -> None:
+    """Exchange `values` with those of `tensors`, in little more memory than the largest takes."""
+    for group in _by_memory({name: x for name, x in tensors.items() if name in values}):
+        copies = _copies(group)
+        _write(group, values)
+        values.update(copies)  # a state dict may still refer to the old ones
+
+
+def _by_memory(tensors: Named) -> list[Named]:
+    """Group the tensors that may overlap, such as tied weights."""
+    memories = {name: memory_of(tensor) for name, tensor in tensors.items()}
+    wrappers = {name: tensors[name] for name, x in memories.items() if is_wrapper(x)}
+    groups: list[dict[str, Tensor]] = []
+    end = 0
+    for name in sorted(memories.keys() - wrappers.keys(), key=lambda n: memories[n].data_ptr()):
+        memory = memories[name]
+        if not groups or memory.data_ptr() >= end:
+            groups.append({})
+        groups[-1][name] = tensors[name]
+        last = sum((n - 1) * step for n, step in zip(memory.shape, memory.stride(), strict=True))
+        end = max(end, memory.data_ptr() + (last + 1) * memory.itemsize)
+    return [*groups, wrappers]
 
 
 def _snapshot_generators() -> Callable[[], None]:
