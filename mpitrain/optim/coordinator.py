@@ -152,10 +152,7 @@ class Coordinator:
             **{**updates.layout(schedule, group.size, strategy.on_device), **strategy.layout},
         )
         self.changes = ChangeTracker(gradients, control)
-        self.update = update = updates.make(
-            schedule, optimizer, gradients, model, strategy.metered_comm, options["shard_state"]
-        )
-        cleanup.callback(group.retire, channel, update.detach if comm.size > 1 else lambda: None)
+        self._add_update(options, schedule)
         self._add_autotuner(comm, options, schedule)
         self.joining = Joining(optimizer, gradients, comm, model, strategy.rounds, sync)
         self.consistency = ConsistencyCheck(optimizer, gradients, comm, sync, strategy.drift)
@@ -173,6 +170,14 @@ class Coordinator:
         self._watch_for_ddp(comm)
         if self.strategy.sees_discards:
             self._watch_for_zeroed_gradients()
+
+    def _add_update(self, options: Options, schedule: str) -> None:
+        replica, strategy, comm = self.replica, self.strategy, self.strategy.metered_comm
+        self.update = updates.make(
+            schedule, replica.optimizer, self.gradients, replica.model, comm, options["shard_state"]
+        )
+        detach = self.update.detach if comm.size > 1 else lambda: None
+        self._cleanup.callback(strategy.gradient_comm.retire, strategy.channel, detach)
 
     def _add_autotuner(self, comm: Comm, options: Options, schedule: str) -> None:
         tune_buckets = options["bucket_bytes"] == "auto"

@@ -48,7 +48,7 @@ from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import sharding_ids
 from mpitrain.utils.gpu_streams import SharedStreams, is_capturing
 from mpitrain.utils.optimizer_list import check_not_zero
-from mpitrain.utils.protocols import Comm
+from mpitrain.utils.protocols import Channel, Comm
 from mpitrain.utils.torch_compat import never_compile
 from mpitrain.utils.user_code import warn
 
@@ -107,8 +107,7 @@ class Strategy:
         self.transport: BSP | CompressedTransport = dense
         self._meter = meter or Meter(comm.size, comm.nodes, comm.rank)
         self.metered_comm = metered(comm, self._meter)  # for all that is sent beside the rounds
-        channel = metered_channel(self.channel, self.gradient_comm, self._meter)
-        self.buffers = self._model_buffers = Buffers(model, options["buffers"], channel)
+        self.buffers = self._model_buffers = self._buffers(model, self.channel, self.gradient_comm)
         self.rounds: Rounds = EveryStep()
         self.codecs: dict[int, Compressor] = {}  # by parameter index
         self._nbytes = sum(param.nbytes for param in params if param.requires_grad)
@@ -117,13 +116,15 @@ class Strategy:
         self.carryover = ResidualCarryover(params, self._loss_scale)
         cleanup.callback(self.carryover.remove_hooks)
         self.state = MethodState(comm, names, options, self.carryover)
-        self._tuner: CompressionTuner | None = None
         if self.stateful:
             self._combine(model, dense)
             self.state.set_template(self._dtensors or params, compressor_of(options))
         self._configure_compression()
         self._add_model_average(model, others, shardings)
         self._add_checks(others)
+
+    def _buffers(self, model: torch.nn.Module, channel: Channel, comm: Comm) -> Buffers:
+        return Buffers(model, self._options["buffers"], metered_channel(channel, comm, self._meter))
 
     def _add_model_average(self, model: torch.nn.Module, others: Named, shardings: Any) -> None:
         trained = dict(zip(self._names, self._params, strict=True))
@@ -167,6 +168,7 @@ class Strategy:
                 f"compressor={compressor!r} leaves complex parameters dense, and they are "
                 f"{nbytes / self._nbytes:.0%} of this model's bytes: to send less, take local steps"
             )
+        self._tuner: CompressionTuner | None = None
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
         if self.codecs and not self.between_nodes:
             self.layout = {"codes": self.codecs, "apart": True, "part": inf}
@@ -179,8 +181,7 @@ class Strategy:
         compressor, synchronizer = compressor_of(options), options["synchronizer"]
         if self.between_nodes:
             dense = BSP(self._open_channel("moves"), options["algorithm"])
-            channel = metered_channel(dense.lane, comm, self._meter)
-            buffers = self._model_buffers = Buffers(model, options["buffers"], channel)
+            buffers = self._model_buffers = self._buffers(model, dense.lane, comm)
         jobs = self._traits.between if isinstance(self._traits.between, JobGroup) else None
         if compressor is not None and comm.size > 1 and not jobs:
             whole = self._dtensors or params  # what is small must not depend on the mesh
