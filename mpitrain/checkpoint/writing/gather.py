@@ -21,12 +21,11 @@ from mpitrain.checkpoint.contents import dtensors
 from mpitrain.checkpoint.contents.dtensors import Box
 from mpitrain.checkpoint.format.layout import Span
 from mpitrain.checkpoint.writing.job import Job
+from mpitrain.checkpoint.writing.transfers import Messages, TorchTransfer
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.utils.protocols import Group
 
-TAG = 0x4835  # keeps the messages apart from the program's own
 Source = tuple[Any, int, int]  # a tensor or buffer, and the range of its bytes
-Messages = list[tuple[int, Tensor]]  # with the rank at the other end
 
 
 class ShardedTensor:
@@ -98,17 +97,10 @@ class Gather:
             boxes = (dtensors.shard_box(sources[k], path) for k, path in paths.items())
             return dist.get_rank(), [distinct.setdefault(box, box) for box in boxes]
 
-        self._torch_ranks, by_rank = zip(*on_all(comm, describe, SaveFailed), strict=True)
+        torch_ranks, by_rank = zip(*on_all(comm, describe, SaveFailed), strict=True)
         for (k, path), boxes in zip(paths.items(), zip(*by_rank, strict=True), strict=True):
             self._tensors[k] = ShardedTensor(sources[k], path, boxes, comm.rank)
-        self._device = torch.device("cpu")
-        if "cpu:" not in dist.get_backend_config():  # NCCL or XCCL
-            self._device = torch.device(torch.accelerator.current_device_index())
-            # A group's first operation creates its communicator, which needs all ranks, and some
-            # may have nothing to transfer. If only a part of the ranks saves, the program must
-            # have used the group before.
-            if comm.size == dist.get_world_size():
-                dist.barrier(device_ids=[self._device.index])
+        self._transfer = TorchTransfer(torch_ranks)
 
     @contextlib.contextmanager
     def sources(self, plain: Callable[[int], Source]) -> Iterator[Callable[[int], Source]]:
@@ -152,22 +144,6 @@ class Gather:
             self._transfer(sends, receives)
             if flat is not None:
                 yield flat
-
-    def _transfer(self, sends: Messages, receives: Messages) -> None:
-        operations, copies = [], []
-        for rank, view in receives:
-            buffer = view
-            if view.device != self._device or not view.is_contiguous():
-                buffer = torch.empty(view.shape, dtype=view.dtype, device=self._device)
-                copies.append((view, buffer))
-            operations.append(dist.P2POp(dist.irecv, buffer, self._torch_ranks[rank], tag=TAG))
-        for rank, part in sends:
-            buffer = part.to(self._device).contiguous()
-            operations.append(dist.P2POp(dist.isend, buffer, self._torch_ranks[rank], tag=TAG))
-        for work in dist.batch_isend_irecv(operations) if operations else ():
-            work.wait()
-        for view, buffer in copies:
-            view.copy_(buffer)
 
 
 def _exhaust(rounds: Iterator[Tensor]) -> None:
