@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from mpitrain.checkpoint.agree import OURS, described, on_all, on_root
 from mpitrain.checkpoint.contents import (
     communication,
+    divided,
     dtensors,
     modules,
     names,
@@ -89,6 +90,13 @@ def load_parts(comm, index, parts, own=()):
 
     own: the program's own streams, by name; see `streams`. Returns the document `settings`.
     """
+    with contextlib.ExitStack() as stack:
+        for item in parts["optimizer"], *(parts.get("state") or {}).values():
+            stack.enter_context(divided.keeping_pieces(item))
+        return _load_parts(comm, index, parts, own)
+
+
+def _load_parts(comm, index, parts, own):
     if parts["optimizer"] is not None:
         names.settle(parts["optimizer"])
     classified = reading(index.name)
@@ -292,7 +300,7 @@ def _read_optimizer(reader, optimizer, model):
 def _read_state(reader, item, document):
     """Return the saved state of `item`; of its sharded tensors, only this rank's shard."""
     if not (per_rank.is_collective(item) and hasattr(item, "empty_shards")):
-        return decode(document, reader.tensor)
+        return divided.read_state(reader, item, document)
     paths = {}
 
     def outline(path):

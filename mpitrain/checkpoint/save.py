@@ -31,6 +31,8 @@ def save(comm, directory, mode, step, parts, single_writer=False, check=None):
     task, state = begin(comm, directory, mode, step, parts, single_writer=single_writer)
     form = shared if single_writer else MODES[mode]
     gather, kept = Gather(comm, task, state.sources), []
+    if not gather.is_thread_safe:
+        task = task._replace(threads=1)
 
     def write():
         with gather.sources(sources(task, state)) as source_of:

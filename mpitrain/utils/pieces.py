@@ -3,6 +3,8 @@
 An object with such state has the context manager `_keeping_pieces()`. Within it, its state dicts
 may hold a `TensorPiece` in place of a tensor, and those that it loads a `StoredTensor`. The file
 holds whole tensors, so its contents do not depend on the nodes.
+
+Where one rank gives a `TensorPiece`, all must, also a rank that holds all of the tensor or nothing.
 """
 
 from collections.abc import Callable

@@ -18,6 +18,7 @@ plan to go on with:
 
 import torch
 
+from mpitrain.checkpoint.contents import divided
 from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.checkpoint.format.rawbytes import empty
 from mpitrain.checkpoint.format.tree import decode
@@ -44,7 +45,7 @@ def path_of(name):
 def check(reader, optimizer):
     """Raise Mismatch if `optimizer` cannot take what the file holds; change nothing."""
     if hasattr(optimizer, "check_communication_state"):
-        state = _read(reader, lambda stored: reader.outline(stored.path)[0])
+        state = _read(reader, optimizer, lambda stored: reader.outline(stored.path)[0])
         if state is not None:
             optimizer.check_communication_state(state)
 
@@ -69,7 +70,7 @@ def restore(comm, reader, optimizer):
     if rows and comm.rank == 0 and comm.size != saved:
         LOG.warning("the error-feedback residuals of %d ranks are spread evenly over %d", saved,
                     comm.size)
-    state = _read(reader, lambda stored: row_of(reader, stored, comm.rank, comm.size))
+    state = _read(reader, optimizer, lambda stored: row_of(reader, stored, comm.rank, comm.size))
     if state is not None:
         dropped = optimizer.load_communication_state(state)
         if dropped and comm.rank == 0:
@@ -103,10 +104,10 @@ def _row(reader, stored, row):
             else empty(stored.dtype, stored.shape[1:]))
 
 
-def _read(reader, row):
+def _read(reader, optimizer, row):
     """Return the state with row(stored) for each dataset; None if the file has none."""
     document = reader.document("communication")
     if document is None:
         return None
-    return {"plan": decode(document["plan"], reader.tensor),
+    return {"plan": divided.read_plan(reader, optimizer, document["plan"]),
             "rows": {name: row(reader.stored(path)) for name, path in document["rows"].items()}}

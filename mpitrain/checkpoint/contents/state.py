@@ -13,6 +13,7 @@ import torch
 
 from mpitrain.checkpoint.contents import (
     communication,
+    divided,
     dtensors,
     hyperparameters,
     names,
@@ -25,6 +26,7 @@ from mpitrain.checkpoint.format.rawbytes import check_plain
 from mpitrain.checkpoint.format.tree import Tensors, encode
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.utils import torch_compat
+from mpitrain.utils.pieces import TensorPiece
 from mpitrain.utils.subclasses import is_wrapper
 from mpitrain.utils.user_code import warn
 
@@ -58,13 +60,10 @@ def collect(rank, size, parts):
     model, optimizer = parts["model"], parts["optimizer"]
     objects, collective = parts.get("state") or {}, Tensors()
     # First what communicates: nothing has gone wrong here yet. It may average model and optimizer.
-    once = {name: objects[name].full_state_dict() for name in sorted(objects)
+    once = {name: _full_state(objects[name], size) for name in sorted(objects)
             if per_rank.is_collective(objects[name])}
     if optimizer is not None:
-        names.settle(optimizer)
-        if hasattr(optimizer, "_pin_buckets"):
-            optimizer._pin_buckets()
-        state = names.optimizer_state(optimizer, model)
+        state = _optimizer_state(optimizer, model, size)
     named = _named_state(rank, {name: item for name, item in objects.items() if name not in once})
     stored_once = _encode_states(once, collective)
     weights, buffers = None, {}
@@ -80,15 +79,12 @@ def collect(rank, size, parts):
     for name, row in {**rng.capture(), **own_streams}.items():
         entries.append(Entry(rng.path_of(name), "uint8", (size, len(row)), 1, "rows"))
         sources.append(row)
-    kept = communication.state_of(optimizer)
+    with divided.keeping_pieces(optimizer, size):
+        kept = communication.state_of(optimizer)
     if kept is not None:
-        rows = {name: communication.path_of(name) for name in kept["rows"]}
-        documents["communication"] = {"plan": encode(kept["plan"], "/communication", own),
-                                      "rows": rows}
-        for name, row in kept["rows"].items():
-            entries.append(entry_of(rows[name], row)._replace(shape=(size, row.numel()),
-                                                              held="rows"))
-            sources.append(row)
+        documents["communication"], of_all = _encode_communication(kept, size, own)
+        entries += of_all
+        sources += of_all.values()
     count = len(entries)
     stateful = {name: state_of(name, parts[name]) for name in STATEFUL if parts[name] is not None}
     documents["settings"] = encode(hyperparameters.record(parts), "/settings", own)
@@ -108,6 +104,31 @@ def collect(rank, size, parts):
             entries.append(Entry(f"/documents/{name}", "text", (), len(text), "root"))
             sources.append(text)
     return State(entries, sources, count, *_by_rank(parts, stateful.get("data"), named), buffers)
+
+
+def _full_state(item, size):
+    with divided.keeping_pieces(item, size):
+        return item.full_state_dict()
+
+
+def _optimizer_state(optimizer, model, size):
+    with divided.keeping_pieces(optimizer, size):
+        names.settle(optimizer)
+        if hasattr(optimizer, "_pin_buckets"):
+            optimizer._pin_buckets()
+        return names.optimizer_state(optimizer, model)
+
+
+def _encode_communication(kept, size, own):
+    """Return the document, and the source of each Entry that is not left to rank 0 in `own`."""
+    rows = {name: communication.path_of(name) for name in kept["rows"]}
+    document = {"plan": encode(kept["plan"], "/communication", own), "rows": rows}
+    of_all = {entry_of(rows[name], row)._replace(shape=(size, row.numel()), held="rows"): row
+              for name, row in kept["rows"].items()}
+    for path in sorted(path for path in own if isinstance(own[path], TensorPiece)):
+        piece = own.pop(path)
+        of_all[_shared_entry(path, piece)] = piece
+    return document, of_all
 
 
 def _encode_model(model, weights, shared, own):
@@ -194,7 +215,9 @@ def entry_of(path, tensor):
 
 
 def _shared_entry(path, tensor):
-    """Return the Entry of a tensor that the ranks write together: replicated, or a DTensor."""
+    """Return the Entry of a tensor that the ranks write together: replicated, or in parts."""
+    if isinstance(tensor, TensorPiece):
+        return entry_of(path, tensor.values)._replace(shape=tuple(tensor.shape), held="pieces")
     if not dtensors.is_dtensor(tensor):
         return entry_of(path, tensor)
     local = dtensors.local_tensor(tensor)

@@ -120,6 +120,7 @@ MARKERS = {"typed": (3, rb'{"\$(typed|parameter)":'), "scalars": (4, rb'{"\$[biu
 QUANTIZED = "/quantized"  # before the path of a DTensor with quantized shards
 BLOCK = 1 << 20      # bytes of a block, as written: small enough to spread and to stay in cache
 SPAN_BLOCKS = 8      # blocks of a DTensor that a rank assembles at a time
+PIECE_BLOCKS = 4     # likewise of a TensorPiece's tensor, where one rank may send to its whole node
 LARGEST_TEXT = 1 << 26  # bytes of one document: as Python objects they take many times as much
 MOST_DATASETS = 1 << 20
 ALIGNMENT = 4096     # of the datasets of ALIGN_FROM bytes and more
@@ -160,7 +161,7 @@ class Entry(NamedTuple):
     shape: tuple
     itemsize: int
     held: str = "all"      # all: every rank holds it; rows: rank r holds row r; root: rank 0 does;
-    #                        shards: it is a DTensor
+    #                        shards: it is a DTensor; pieces: each node's ranks divide it
 
     @property
     def nbytes(self):
@@ -210,10 +211,12 @@ def spans(entries, size, block):
     that begin in the r-th of `size` equal parts. Every block is in exactly one rank's Spans.
 
     A DTensor with a block for each rank is divided by itself, so that under FSDP2 a rank writes
-    mostly its own shard. Smaller ones are spread with the replicated bytes.
+    mostly its own shard. Smaller ones are spread with the replicated bytes. The same holds for a
+    tensor in pieces.
     """
     every = [[] for _ in range(size)]
-    pooled = [entry.held == "all" or (entry.held == "shards" and entry.nbytes < size * block)
+    gathered = {"shards": SPAN_BLOCKS * block, "pieces": PIECE_BLOCKS * block}  # the longest Span
+    pooled = [entry.held == "all" or (entry.held in gathered and entry.nbytes < size * block)
               for entry in entries]
     total = sum(entry.nbytes for entry, joined in zip(entries, pooled, strict=True) if joined)
     at = 0
@@ -227,7 +230,7 @@ def spans(entries, size, block):
             every[0].append(Span(number, 0, nbytes))
         else:
             base, whole = (at, total) if pooled[number] else (0, nbytes)
-            longest = SPAN_BLOCKS * block if entry.held == "shards" else nbytes
+            longest = gathered.get(entry.held, nbytes)
             while lo < nbytes:
                 rank = ((base + lo + 1) * size - 1) // whole  # whole*rank//size <= base + lo
                 end = whole * (rank + 1) // size - base

@@ -19,6 +19,7 @@ from mpitrain.checkpoint.format import classes, wrappers
 from mpitrain.checkpoint.format.dtypes import DTYPES
 from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.errors import Damaged, UsageError
+from mpitrain.utils.pieces import TensorPiece
 from mpitrain.utils.subclasses import is_opaque, is_quantized, plain_values, values_of
 from mpitrain.utils.torch_compat import module_metadata
 from mpitrain.utils.user_code import warn
@@ -97,7 +98,7 @@ def _encode_object(value, path, tensors):
         value = plain_values(value).cpu()
     if type(value) is torch.nn.Parameter and not path.startswith(("/model/", "/optimizer/")):
         return {"$parameter": [tensors.add(value, path), value.requires_grad]}
-    if isinstance(value, torch.Tensor):
+    if isinstance(value, (torch.Tensor, TensorPiece)):
         return {"$tensor": tensors.add(value, path)}
     if isinstance(value, numpy.ndarray) and not (
             type(value) is not numpy.ndarray and numpy.ma.is_masked(value)):

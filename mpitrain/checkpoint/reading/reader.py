@@ -8,7 +8,7 @@ from functools import cached_property
 
 from mpitrain.checkpoint.format.layout import QUANTIZED
 from mpitrain.checkpoint.storage import files
-from mpitrain.errors import Damaged
+from mpitrain.errors import Damaged, UsageError
 
 OPEN_FILES = 8  # that stay open; beyond them each thread keeps only the one it used last
 READ_AHEAD = 1 << 17  # bytes of the shortest read with O_DIRECT
@@ -22,11 +22,13 @@ class Reader:
         self._open = {}  # path, or id of a thread -> (path, descriptor)
         self._lock = threading.Lock()
         self._ahead = None, 0, b""  # the last direct read: (descriptor, offset, bytes)
+        self._is_closed = False
 
     def __enter__(self):
         return self
 
     def __exit__(self, *_):
+        self._is_closed = True
         for _, descriptor in self._open.values():
             os.close(descriptor)
 
@@ -92,6 +94,24 @@ class Reader:
         tensor = empty(stored.dtype, stored.shape)
         self.fill(tensor, path)
         return tensor
+
+    def unread(self, path):
+        """Return a StoredTensor for what is at `path`. It can be read until this Reader closes."""
+        from mpitrain.checkpoint.format.rawbytes import empty, fill
+        from mpitrain.utils.pieces import StoredTensor
+
+        stored, outline = self.stored(path), self.outline(path)
+
+        def read(start, stop):
+            if self._is_closed:  # its descriptors may be those of other files by now
+                raise UsageError(f"{path} cannot be read after the load has returned")
+            if not 0 <= start <= stop <= outline.numel():
+                raise UsageError(f"{path} has {outline.numel()} elements, not {start} to {stop}")
+            values = empty(stored.dtype, (stop - start,))
+            fill(values, lambda buffer: self.read(stored, buffer, start * values.element_size()))
+            return values
+
+        return StoredTensor(outline.shape, outline.dtype, read)
 
     def outline(self, path):
         """Return a tensor without data, of the dtype and shape of what is at `path`."""

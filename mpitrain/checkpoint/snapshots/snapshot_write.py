@@ -2,7 +2,8 @@
 
 Each node has one file in the format of `layout`, with holes (see `blocks`). It holds what is
 replicated or rank 0's, and the rows and DTensor blocks of two nodes: its own and those of the node
-before it. Only these, and rank 0's documents and buffers, cross the network.
+before it. Only these, and rank 0's documents and buffers, cross the network. A tensor in pieces
+counts as replicated: each node writes all of it, from the pieces of its own ranks.
 
 Creating an HDF5 file takes longer than filling it. So the snapshot before the last is overwritten
 if its datasets are the same, and documents and rows are padded to keep them so. Nothing is synced:
@@ -45,6 +46,8 @@ class Plan:
         self.blocks = BlockIndex(task)
         self.offsets: Offsets | None = None  # in this node's files
         self.written: set[str] = set()  # those of them that can be overwritten
+        self.divided = task._replace(entries=_only(entries, "pieces"))
+        self.divided_spans = _spans_within(nodes, self.divided)
         replicated = spans(_only(entries, "all"), comm.local_size, task.block)
         self.replicated = replicated[comm.local_rank]
         self.task = task._replace(entries=_only(entries, "rows", "shards"))
@@ -52,6 +55,7 @@ class Plan:
         self.own = every[comm.rank]
         before, here, after = nodes[node - 1], nodes[node], nodes[(node + 1) % len(nodes)]
         held = [*replicated, *(every[rank] for rank in {*before, *here})]
+        held += [self.divided_spans[rank] for rank in here]
         self.nbytes = sum(span.hi - span.lo for some in held for span in some)
         # A rank receives from one rank in each turn; nodes of equal size need one turn.
         count = max(-(-len(nodes[k - 1]) // len(nodes[k])) for k in range(len(nodes)))
@@ -169,12 +173,20 @@ class SnapshotWriter:
         """Write this rank's Spans and its partner's. It sends from memory: its file may fail."""
         for span in plan.replicated:
             file.write(span, bytes_of(sources[span.entry], span.lo, span.hi))
+        self._write_divided(plan, sources, file)
         own = dict(zip(_cut(plan.own), self._own_bytes(plan, sources), strict=True))
         for span, data in own.items():
             file.write(span, data)
         for outgoing, incoming in plan.turns:
             transfer(self._comm, channel, outgoing, own.__getitem__, incoming, file.write)
         file.write_sums()
+
+    def _write_divided(self, plan: Plan, sources: list[Any], file: BlockFile) -> None:
+        """Write this rank's share of the tensors in pieces. Collective if there are any."""
+        gather = Gather(self._comm, plan.divided, sources, plan.divided_spans)
+        with gather.sources() as source_of:
+            for which, span in enumerate(plan.divided_spans[self._comm.rank]):
+                file.write(span, bytes_of(*source_of(which)))
 
     def _own_bytes(self, plan: Plan, sources: list[Any]) -> Iterator[memoryview]:
         """Yield the bytes of `_cut(plan.own)`. Collective if there are DTensors."""
@@ -204,6 +216,13 @@ class SnapshotWriter:
 def _only(entries: Sequence[Entry], *held: str) -> tuple[Entry, ...]:
     """Return `entries` with the same numbers, but empty unless they are held in these ways."""
     return tuple(e if e.held in held else e._replace(shape=(0,), held="all") for e in entries)
+
+
+def _spans_within(nodes: list[list[int]], task: Job) -> list[list[Span]]:
+    """Return the Spans of each rank if every node writes all of `task`."""
+    by_size = {size: spans(task.entries, size, task.block) for size in set(map(len, nodes))}
+    own = {rank: by_size[len(ranks)][k] for ranks in nodes for k, rank in enumerate(ranks)}
+    return [own[rank] for rank in range(task.size)]
 
 
 def _cut(whole: Sequence[Span]) -> list[Span]:

@@ -37,6 +37,7 @@ class Job(NamedTuple):
     block: int       # bytes of a block
     entries: tuple   # of Entry: what all hold or hold in rows; on rank 0 then what is its own
     single_writer: bool = False  # rank 0 writes all Spans, also the rows of the others
+    threads: int = 2             # the most that may ask for the bytes of Spans
 
     @property
     def path(self):
@@ -95,7 +96,8 @@ def write_spans(path, job, offsets, data_at):
     offsets[k]: where the first byte of Span k goes. data_at(k) returns a buffer with its bytes.
     """
     runs = ((offsets[which], data_at(which)) for which in range(len(offsets)))
-    return write_runs(path, runs, sum(span.hi - span.lo for span in job.spans()), job.block)
+    nbytes = sum(span.hi - span.lo for span in job.spans())
+    return write_runs(path, runs, nbytes, job.block, job.threads)
 
 
 def joined_sums(job, reports):

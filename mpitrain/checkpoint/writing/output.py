@@ -30,20 +30,21 @@ MANY = 1 << 28    # bytes that are worth it
 GAIN = 1.1        # how much faster the page cache must be, which costs a copy and memory
 
 
-def write_runs(path, runs, nbytes, block):
+def write_runs(path, runs, nbytes, block, threads=2):
     """Write runs of bytes into the file at `path` and fsync it; return the CRC32 of their blocks.
 
     runs: iterable of (offset, buffer), drawn one at a time. nbytes: of all of them.
+    threads: how many draw and write them, where that is past the page cache.
     """
-    with Output(path, block) as output:
+    with Output(path, block, threads) as output:
         return output.write(runs, nbytes)
 
 
 class Output:
     """An open file; a context manager."""
 
-    def __init__(self, path, block):
-        self.block = block
+    def __init__(self, path, block, threads=2):
+        self.block, self._threads = block, threads
         self._plain = os.open(path, os.O_WRONLY)
         self._direct = files.open_direct(path)
         self._found = []                  # the checksums of each piece of each run
@@ -65,14 +66,14 @@ class Output:
         if self._direct is not None and nbytes >= MANY:
             past, self._cached = self._timed(pieces), True
             self._cached = self._timed(pieces) * GAIN < past
-        share(pieces, self._write_piece, 1 if self._cached or nbytes <= PIECE else 2)
+        share(pieces, self._write_piece, 1 if self._cached or nbytes <= PIECE else self._threads)
         files.sync(self._plain)
         return [crc for run in self._found for piece in run for crc in piece]
 
     def _timed(self, pieces):
         """Write some pieces, to the device; return the seconds that it took."""
         begun = time.monotonic()
-        share(islice(pieces, TRIED), self._write_piece, 1 if self._cached else 2)
+        share(islice(pieces, TRIED), self._write_piece, 1 if self._cached else self._threads)
         files.sync(self._plain)
         return time.monotonic() - begun
 

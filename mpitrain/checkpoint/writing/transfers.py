@@ -1,7 +1,10 @@
-"""Carries the messages of one round of `gather`."""
+"""Carries the messages of one round of `gather`, over torch.distributed or over a channel."""
 
 from collections.abc import Sequence
+from operator import itemgetter
+from typing import Any
 
+import numpy
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -39,3 +42,28 @@ class TorchTransfer:
             work.wait()
         for view, buffer in copies:
             view.copy_(buffer)
+
+
+def over_channel(channel: Any, size: int, sends: Messages, receives: Messages) -> None:
+    """Transfer contiguous tensors through host memory. Collective over the `size` ranks."""
+    sends = sorted(sends, key=itemgetter(0))
+    receives = sorted(receives, key=itemgetter(0))
+    sent, received = _nbytes_by_rank(sends, size), _nbytes_by_rank(receives, size)
+    flat = torch.from_numpy(numpy.empty(sent.sum(), "u1"))
+    for (_, part), block in zip(sends, _blocks(flat, sends), strict=True):
+        block.copy_(part.view(torch.uint8))
+    work = channel.all_to_all_v(flat, sent, received, what="checkpoint")
+    work.wait(block=True)
+    for (_, view), block in zip(receives, _blocks(work.value, receives), strict=True):
+        view.view(torch.uint8).copy_(block)
+
+
+def _nbytes_by_rank(messages: Messages, size: int) -> Any:
+    nbytes = numpy.zeros(size, numpy.int64)
+    for rank, tensor in messages:
+        nbytes[rank] += tensor.nbytes
+    return nbytes
+
+
+def _blocks(flat: Tensor, messages: Messages) -> Sequence[Tensor]:
+    return flat.split_with_sizes([tensor.nbytes for _, tensor in messages])

@@ -1,0 +1,71 @@
+"""Saves and loads the state that a node's ranks divide; `utils.pieces` has the protocol.
+
+`writing.gather` joins the pieces. An optimizer in `state` is saved for each rank, so it gives whole
+tensors.
+"""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from mpitrain.checkpoint.format.tree import decode
+from mpitrain.checkpoint.reading.reader import Reader
+from mpitrain.utils.optimizer_list import members_of
+
+Place = Sequence[str]  # the keys that lead to a value in a state dict
+
+
+def has_pieces(item: object) -> bool:
+    return hasattr(item, "_keeping_pieces")
+
+
+@contextlib.contextmanager
+def keeping_pieces(item: object, size: int | None = None) -> Iterator[None]:
+    """Let an object, or the members of an `OptimizerList`, keep their pieces. Local.
+
+    size: The number of ranks that save. An object that spans more ranks gives whole tensors.
+    """
+    members: list[Any] = members_of(item) if hasattr(item, "param_groups") else [item]
+    with contextlib.ExitStack() as stack:
+        for member in filter(has_pieces, members):
+            own_size = getattr(getattr(member, "comm", None), "size", 1)
+            if size is None or own_size <= size:
+                stack.enter_context(member._keeping_pieces())
+        yield
+
+
+def read_plan(reader: Reader, optimizer: Any, document: Any) -> Any:
+    """Return the saved plan of an optimizer, or the plans of an `OptimizerList` by position."""
+    members = members_of(optimizer)
+    if len(members) == 1:
+        return _read(reader, document, [("method", "kept")] if has_pieces(optimizer) else [])
+    numbers = [number for number, member in enumerate(members) if has_pieces(member)]
+    return _read(reader, document, [(str(number), "method", "kept") for number in numbers])
+
+
+def read_state(reader: Reader, item: object, document: Any) -> Any:
+    """Return the saved state of an object in `state`."""
+    places = [("kept",), ("mpitrain", "method", "kept")]
+    return _read(reader, document, places if has_pieces(item) else [])
+
+
+def _read(reader: Reader, document: Any, places: Sequence[Place]) -> Any:
+    """Decode `document`, but leave the tensors of {kind: {name: tensor}} at `places` unread."""
+    if not isinstance(document, dict) or not any(place[0] in document for place in places):
+        return decode(document, reader.tensor)
+    state = {}
+    for key, value in document.items():
+        inner = [place[1:] for place in places if place[0] == key]
+        state[key] = _read_kept(reader, value) if () in inner else _read(reader, value, inner)
+    return state
+
+
+def _read_kept(reader: Reader, document: Any, depth: int = 2) -> Any:
+    if not isinstance(document, dict):
+        return decode(document, reader.tensor)
+    if document.keys() == {"$tensor"} and reader.stored(document["$tensor"]).shape:
+        return reader.unread(document["$tensor"])
+    is_tagged = len(document) == 1 and next(iter(document)).startswith("$")
+    if is_tagged or not depth:
+        return decode(document, reader.tensor)
+    return {key: _read_kept(reader, value, depth - 1) for key, value in document.items()}
