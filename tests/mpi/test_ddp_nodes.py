@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from patience import until
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn.parallel import DistributedDataParallel
 
 import mpitrain as mt
@@ -109,6 +111,28 @@ def test_local_steps_compress_the_delta_of_each_node(on_nodes, delay):
     state.synchronize()
     for weight in model.parameters():
         assert weight.equal(-bf16_between(nodes, 0, weight.shape))
+
+
+def test_dense_buckets_have_memory_only_in_flight(on_nodes, monkeypatch):
+    if (group := on_nodes((0, 0, 0, 1))) is None:
+        return
+    monkeypatch.setattr(arena.Arena.__init__, "__defaults__", (4096,))  # a bucket per parameter
+    model = DistributedDataParallel(Model(), process_group=group)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    mt.register_synchronizer(model, optimizer, mt.LocalSGD(every=2, between="nodes"))
+    sent, all_reduce = [], dist.all_reduce
+
+    def record(values, *args, **options):
+        sent.append(StorageWeakRef(values.untyped_storage()))
+        return all_reduce(values, *args, **options)
+
+    monkeypatch.setattr(dist, "all_reduce", record)
+    model(group.rank(), 0).backward()
+    ranks = [0, 1, 2] if group.rank() < 3 else [3]
+    for weight in model.parameters():
+        assert weight.grad.equal(sum(gradient(r, 0, weight.shape) for r in ranks) / len(ranks))
+    assert len(sent) == (len(SHAPES) if group.rank() < 3 else 0)
+    until(lambda: all(storage.expired() for storage in sent))  # gloo's thread drops them
 
 
 def test_the_residuals_of_a_released_flat_exchange_are_all_applied(on_nodes):

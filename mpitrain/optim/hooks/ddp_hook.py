@@ -1,16 +1,21 @@
 """The DDP communication hook, which passes DDP's buckets to a `Strategy`.
 
-Gradients are copied into buckets of our own, and back at the end of backward. DDP reassigns its
-buckets after the first step, also in a resumed run, and mixes large and small tensors in them; a
-compressor's result must depend on neither.
+Gradients are copied into buckets of our own, and back when these are averaged. DDP reassigns its
+buckets after the first step, also in a resumed run, and mixes large and small tensors in them.
+Neither a compressor's result nor the order of a sum may depend on that.
+
+Without a compressor, a bucket has memory only while it is in flight, and at most two are. With one,
+all may be in flight, so that their phases overlap, and they keep their memory.
 
 Collectives are issued only from the hook, so they have the same order on all ranks, also relative
 to those of DDP and SyncBatchNorm. The hook returns without waiting for its bucket. The last call
 of a backward waits for all buckets and completes all futures, so that errors reach the program.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any
+from itertools import pairwise
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,13 +23,15 @@ from torch import Tensor
 from torch.futures import Future
 
 from mpitrain.errors import UsageError
-from mpitrain.gradients.arena import Arena, Slot, flat_view
+from mpitrain.gradients.arena import Arena, Bucket, Slot
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.utils.gpu_streams import SharedStreams
+from mpitrain.utils.protocols import Work
 from mpitrain.utils.torch_compat import never_compile
 
 CHECKSUM_BITS = 16
+DENSE_IN_FLIGHT = 2  # buckets: one is sent while the next is filled
 
 
 @never_compile
@@ -32,6 +39,20 @@ def communication_hook(reducer: "BucketReducer", bucket: dist.GradBucket) -> Fut
     reducer.streams.add(bucket.buffer().device)
     with reducer.streams:
         return reducer.reduce(bucket)
+
+
+class Memory(NamedTuple):
+    """The memory of one of our buckets."""
+
+    allocation: Tensor
+    values: Tensor  # its beginning, or all of it
+    gradients: list[Tensor]  # a flat view for each slot
+
+
+class InFlight(NamedTuple):
+    work: Work
+    memory: Memory
+    targets: list[Tensor]  # the gradients in DDP's buckets
 
 
 class BucketReducer:
@@ -52,9 +73,13 @@ class BucketReducer:
         self._unseen, self._checked = set(self._ids), False  # for the first backward
         self._arena: Arena | None = None
         self._slots: dict[int, Slot] = {}  # by id of the parameter
+        self._lengths: dict[Bucket, list[int]] = {}  # see `_lengths_of`
+        self._kept: dict[Bucket, Memory] = {}  # empty without a compressor
         self._futures: list[tuple[Future[Tensor], Tensor]] = []
-        self._copies: list[tuple[Slot, Tensor]] = []  # with the gradient in DDP's bucket
+        self._ready: dict[Slot, Tensor] = {}  # in DDP's buckets, until our bucket is full
+        self._in_flight: deque[InFlight] = deque()
         self._sample: Sample | None = None  # whose checksum this backward sends
+        self._flags: Tensor | None = None  # which carry it
 
     def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
         strategy, buffer = self.strategy, bucket.buffer()
@@ -71,14 +96,17 @@ class BucketReducer:
         else:
             self._futures.append((future, buffer))
             if self._arena is not None:
-                self._launch(strategy, bucket)
+                self._add(strategy, bucket)
         if bucket.is_last():
             self._end(strategy)
         return future
 
     def release(self) -> None:
         self.strategy, self.finish = None, lambda buffers: None
-        self._arena, self._slots = None, {}
+        self._drop_buckets()
+
+    def _drop_buckets(self) -> None:
+        self._arena, self._slots, self._lengths, self._kept = None, {}, {}, {}
 
     def _check_parameters(self, bucket: dist.GradBucket) -> None:
         ids = set(map(id, bucket.parameters()))
@@ -90,45 +118,95 @@ class BucketReducer:
             )
         self._checked = bucket.is_last()
 
+    def _assign_buckets(self, codecs: Any) -> Arena:
+        # The flags are always sent, because the order of a sum may depend on its length.
+        flags = 2 * CHECKSUM_BITS
+        arena = Arena(self._params, self._order, codes=codecs, flags=flags, layout_only=not codecs)
+        self._slots = {id(slot.param): slot for slot in arena.slots}
+        self._lengths = {bucket: _lengths_of(bucket) for bucket in arena.buckets if bucket.slots}
+        for bucket in arena.buckets if codecs else ():
+            views = bucket.span.split_with_sizes(self._lengths[bucket]) if bucket.slots else ()
+            self._kept[bucket] = Memory(bucket.span, bucket.span, list(views[::2]))
+        return arena
+
     def _begin(self, strategy: Strategy) -> None:
-        self._futures, self._copies = [], []
+        self._futures, self._ready, self._in_flight = [], {}, deque()
+        self._sample = None
         local = strategy.rounds.local and not strategy.between_nodes
         if local or strategy.gradient_comm.size == 1:
-            self._arena, self._slots = None, {}
+            self._drop_buckets()
             return
         if self._arena is None:
-            # The flags are always sent, because the order of a sum may depend on its length.
-            codecs = strategy.layout.get("codes")
-            self._arena = Arena(self._params, self._order, codes=codecs, flags=2 * CHECKSUM_BITS)
-            self._slots = {id(slot.param): slot for slot in self._arena.slots}
+            self._arena = self._assign_buckets(strategy.layout.get("codes"))
         for bucket in self._arena.buckets:
-            bucket.reset()
+            bucket.missing = len(bucket.slots)
         strategy.transport.begin(self._arena, self.accumulating)
-        self._sample = None if strategy.rounds.local else strategy.drift.take()
-        if self._sample is not None:
-            self._arena.flags.copy_(_as_flags(self._sample.checksum))
+        if not strategy.rounds.local:
+            self._sample = strategy.drift.take()
 
-    def _launch(self, strategy: Strategy, bucket: dist.GradBucket) -> None:
-        for param, gradient in zip(bucket.parameters(), _flat_gradients(bucket), strict=True):
+    def _add(self, strategy: Strategy, ddp_bucket: dist.GradBucket) -> None:
+        """Note the gradients of one of DDP's buckets, and launch those of ours that they fill."""
+        params = ddp_bucket.parameters()
+        for param, gradient in zip(params, _split(ddp_bucket.buffer(), params), strict=True):
             slot = self._slots[id(param)]
-            flat_view(slot.view).copy_(gradient)
-            self._copies.append((slot, gradient))
+            self._ready[slot] = gradient
             slot.used = param.grad is not None
             slot.bucket.missing -= 1
             if slot.bucket.missing == 0:
-                for part in slot.bucket.parts:
-                    part.work = strategy.transport.start(part)
+                self._launch(strategy, slot.bucket)
                 strategy.advance()
 
+    def _launch(self, strategy: Strategy, bucket: Bucket) -> None:
+        (part,) = bucket.parts
+        memory = self._kept[bucket] if self._kept else self._allocate(bucket)
+        gradients = [self._ready.pop(slot) for slot in bucket.slots]
+        if gradients:
+            torch._foreach_copy_(memory.gradients, gradients)
+        if self._sample is not None and (part.flag_bytes or not gradients):
+            self._flags = memory.values[-2 * CHECKSUM_BITS :]
+            self._flags.copy_(_as_flags(self._sample.checksum))
+        if self._kept:
+            work = part.work = strategy.transport.start(part)
+        else:
+            work = strategy.transport.start_on(part, memory.values)
+        self._in_flight.append(InFlight(work, memory, gradients))
+
+    def _allocate(self, bucket: Bucket) -> Memory:
+        """Make room for a dense bucket, if possible in the memory of the oldest one in flight.
+
+        A GPU's allocator would not reuse that memory while the host is ahead of the collectives.
+        """
+        count, (dtype, device, _) = bucket.span.numel(), bucket.kind
+        allocation = None
+        if len(self._in_flight) == DENSE_IN_FLIGHT:
+            allocation = self._complete_oldest().allocation
+            if (allocation.dtype, allocation.device) != (dtype, device) or len(allocation) < count:
+                allocation = None
+        if allocation is None:
+            allocation = torch.empty(count, dtype=dtype, device=device)
+        values = allocation[:count]
+        views = values.split_with_sizes(self._lengths[bucket])
+        if padding := [view for view in views[1::2] if view.numel()]:
+            torch._foreach_zero_(padding)
+        return Memory(allocation, values, list(views[::2]))
+
+    def _complete_oldest(self) -> Memory:
+        work, memory, targets = self._in_flight.popleft()
+        work.wait()
+        if targets:
+            torch._foreach_copy_(targets, memory.gradients)
+        return memory
+
     def _end(self, strategy: Strategy) -> None:
-        futures, copies, self._futures, self._copies = self._futures, self._copies, [], []
-        for slot, gradient in copies:
-            slot.bucket.wait()
-            gradient.copy_(flat_view(slot.view))
+        futures, self._futures = self._futures, []
+        while self._in_flight:
+            self._complete_oldest()
         if self._sample is not None and self._arena is not None:
             if not (last := self._arena.buckets[-1]).slots:  # no gradient is sent dense
-                strategy.transport.start(last.parts[0]).wait()
-            if self._arena.flags.cpu().count_nonzero() > CHECKSUM_BITS:
+                self._launch(strategy, last)
+                self._complete_oldest()
+            flags, self._flags = self._flags, None
+            if flags is not None and flags.cpu().count_nonzero() > CHECKSUM_BITS:
                 self._sample.report()
         self.finish([buffer for _, buffer in futures if not buffer.is_sparse])
         for future, buffer in futures:
@@ -145,12 +223,21 @@ def _as_flags(checksum: int) -> Tensor:
     return torch.tensor([*bits, *(bool(checksum) - bit for bit in bits)], device="cpu")
 
 
-def _flat_gradients(bucket: dist.GradBucket) -> Sequence[Tensor]:
-    """Return a flat view of each gradient, whose elements are in the parameter's memory order."""
-    params = bucket.parameters()
-    if params[0].is_complex():  # the buffer is real, and gradients() returns only half of it
-        return bucket.buffer().view(params[0].dtype).split([param.numel() for param in params])
-    return [gradient.view(-1) for gradient in bucket.gradients()]
+def _lengths_of(bucket: Bucket) -> list[int]:
+    """Return the elements of each gradient, each followed by those of the padding behind it."""
+    starts = [slot.view.storage_offset() for slot in bucket.slots]
+    end = bucket.span.storage_offset() + bucket.span.numel()
+    lengths = []
+    for slot, (start, next_start) in zip(bucket.slots, pairwise([*starts, end]), strict=True):
+        lengths += [slot.view.numel(), next_start - start - slot.view.numel()]
+    return lengths
+
+
+def _split(buffer: Tensor, params: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Return a flat view of each gradient in DDP's bucket, in the parameter's memory order."""
+    if params[0].is_complex():  # the buffer is real
+        buffer = buffer.view(params[0].dtype)
+    return buffer.split_with_sizes([param.numel() for param in params])
 
 
 def _all_reduce(buffer: Tensor, group: Any) -> Future[Tensor]:
