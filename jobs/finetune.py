@@ -60,8 +60,9 @@ def main(argv: list[str] | None = None) -> None:
     if args.should_save:
         tokenizer.save_pretrained(folder)
     if dense := metrics.get("dense_bytes"):
-        sent = metrics["sent_bytes"]  # since this start
+        sent, total = metrics["sent_bytes"], metrics["total_sent_bytes"]  # since this start
         say(f"rank 0 sent {megabytes(sent)} MB, {100 * sent / dense:.1f} % of dense gradients")
+        say(f"with saves and evaluations {megabytes(total)} MB, {100 * total / dense:.1f} %")
     say(f"held-out loss {before:.4f} before, {after:.4f} after; the model is in {folder}")
 
 

@@ -45,7 +45,7 @@ class MeteredComm:
 
     def all_gather_v(self, x: Tensor) -> Any:
         joined = cast(Any, self._comm).all_gather_v(x)
-        self._count_ring(joined.nbytes, by_node=False)
+        self.count_half(joined)
         return joined
 
     def count_all_reduce(self, x: Tensor) -> None:
@@ -56,6 +56,10 @@ class MeteredComm:
         if chosen and not over_nccl and 1 < self._comm.node_count < self._comm.size:
             by_node = chosen("all_reduce", x.nbytes) == "hierarchical"
         self._count_ring(2 * x.nbytes, by_node)
+
+    def count_half(self, x: Tensor) -> None:
+        """Count a reduce-scatter or an all-gather, of which `x` holds all chunks."""
+        self._count_ring(x.nbytes, by_node=False)
 
     def count_broadcast(self, x: Tensor, root: int) -> None:
         """Count a chain from `root`. Any tree has the same sum over all ranks."""

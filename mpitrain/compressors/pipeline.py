@@ -96,7 +96,7 @@ class ExchangeWork:
 
     def __init__(self, pipeline: "Pipeline", steps: Steps, what: str, metered: bool):
         self.what = what
-        self.metered = metered  # whether it counts in `Traffic`
+        self.metered = metered  # false for a timing probe, whose bytes are `Traffic.other`
         self.phase = -1  # index of the last collective launched
         self.work: Any = None  # of that collective
         self.within_node = False  # whether it stays there
@@ -233,8 +233,8 @@ class Pipeline:
         exchange.phase += 1
         if isinstance(request, Request):
             request = phase_of(request, self._channels[exchange.phase], self._meter.size)
-        if exchange.metered:
-            self._meter.message(request.sent, request.within_node, request.route)
+        is_probe = not exchange.metered
+        self._meter.message(request.sent, request.within_node, request.route, other=is_probe)
         exchange.work = request.start(what=exchange.what)
         exchange.within_node = request.within_node
         if request.blocking:

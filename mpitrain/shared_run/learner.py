@@ -23,6 +23,7 @@ from mpitrain.checkpoint.reading.verify import verify_blocks
 from mpitrain.checkpoint.save import save
 from mpitrain.checkpoint.storage.directory import LOG, Directory
 from mpitrain.comm.alone import Alone
+from mpitrain.comm.metered import metered
 from mpitrain.comm.replicas import broadcast_named, broadcast_tree, keeping_param_groups
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.synchronizers.inner.master_weights import find_copies
@@ -49,6 +50,7 @@ class Learner:
 
     def __init__(self, tools: Tools, model: torch.nn.Module, compressor: Any) -> None:
         self._tools, self._model = tools, model
+        self._metered_comm = metered(tools.comm, tools.meter)
         self._optimizer = names.as_one_optimizer(tools.optimizer)
         self.loaded = False  # on rank 0, since the last `broadcast_state`
         self.objects: dict[str, Any] = {}  # the program's `state`
@@ -128,10 +130,10 @@ class Learner:
 
     def broadcast_model(self) -> None:
         named = [(name, tensor.data) for name, tensor in self.tensors().items()]
-        broadcast_named(named, self._tools.comm, 0)
+        broadcast_named(named, self._metered_comm, 0)
 
     def broadcast_state(self) -> None:
-        comm, self.loaded = self._tools.comm, False
+        comm, self.loaded = self._metered_comm, False
         if comm.size > 1:
             state = None if comm.rank else names.optimizer_state(self._optimizer, self._model)
             state = broadcast_tree(state, comm)
@@ -142,7 +144,7 @@ class Learner:
 
     def _broadcast_object(self, item: Any) -> None:
         """Send it encoded as in a checkpoint, which keeps its types. Other ranks may lack it."""
-        comm, tensors = self._tools.comm, Tensors()
+        comm, tensors = self._metered_comm, Tensors()
         document = None if comm.rank else encode(per_rank.get_state(item), "/state", tensors)
         document, values = broadcast_tree((document, tensors), comm)
         if comm.rank and item is not None:

@@ -31,8 +31,8 @@ class Traffic(_Items):
     It is a named tuple of the first ten attributes; the others are available only by name.
 
     Not counted are control messages of under 1 kB per step, the exact averaging of gradients within
-    a node under `between="nodes"`, the files and snapshots of `Checkpoints`, and what torch sends
-    itself: DDP's broadcasts of model and buffers, and FSDP2's collectives within a replica.
+    a node under `between="nodes"`, files and snapshots, and what torch sends itself, such as DDP's
+    broadcast of the model and FSDP2's collectives within a replica.
 
     Attributes:
         sent: Bytes sent for the gradients of steps and the parameters of rounds.
@@ -50,8 +50,9 @@ class Traffic(_Items):
         off_node: The part of `sent` that goes to other nodes; add it over a node's ranks for the
             bytes that leave the node. An all-reduce or all-gather over all ranks counts as a ring,
             which leaves each node once.
-        other: Bytes sent beside `sent`: for the first broadcast of the model, saves, evaluations,
-            buffers and `close()`. In a broadcast, each rank but the last counts one copy.
+        other: Bytes sent beside `sent`: at the start, for the broadcast of the model and for
+            autotuning; for saves, evaluations, buffers and `close()`. In a broadcast, each rank
+            but the last counts one copy.
         other_off_node: The part of `other` that goes to other nodes.
     """
 

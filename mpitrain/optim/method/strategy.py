@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakMethod
 import torch
 
 from mpitrain import compressors
-from mpitrain.comm.metered import metered, metered_channel
+from mpitrain.comm.metered import MeteredComm, metered, metered_channel
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.compat import context_type
@@ -101,11 +101,10 @@ class Strategy:
         has_nccl = self.on_device and getattr(comm, "device_backend", "mpi") == "nccl"
         self._single_queue = getattr(comm, "single_queue", False)
         self.over_nccl = has_nccl and (self._single_queue or not self._mpi_only)
-        flags = self._open_channel("flags", self.gradient_comm) if self.on_device else None
-        dense = BSP(self.channel, options["algorithm"], flags)
+        self._meter = meter or Meter(comm.size, comm.nodes, comm.rank)
+        dense = self._dense_transport()
         self.flags_channel = dense.flags  # for host tensors, which must not wait for a device
         self.transport: BSP | CompressedTransport = dense
-        self._meter = meter or Meter(comm.size, comm.nodes, comm.rank)
         self.metered_comm = metered(comm, self._meter)  # for all that is sent beside the rounds
         self.buffers = self._model_buffers = self._buffers(model, self.channel, self.gradient_comm)
         self.rounds: Rounds = EveryStep()
@@ -122,6 +121,11 @@ class Strategy:
         self._configure_compression()
         self._add_model_average(model, others, shardings)
         self._add_checks(others)
+
+    def _dense_transport(self) -> BSP:
+        flags = self._open_channel("flags", self.gradient_comm) if self.on_device else None
+        probes = MeteredComm(self.gradient_comm, self._meter)
+        return BSP(self.channel, self._options["algorithm"], flags, probes)
 
     def _buffers(self, model: torch.nn.Module, channel: Channel, comm: Comm) -> Buffers:
         return Buffers(model, self._options["buffers"], metered_channel(channel, comm, self._meter))

@@ -11,12 +11,14 @@ class BSP:
     only a device waits for. In `start` and `scatter` the part's last work must have arrived, so
     that the host is ahead of a device by one pass at most, and as much memory is held.
     NCCL holds none, and the host does not wait for it.
+    probes: a `MeteredComm`, which counts the parts without a bucket: those that autotuning times.
     """
 
-    def __init__(self, lane, algorithm="auto", flags=None):
+    def __init__(self, lane, algorithm="auto", flags=None, probes=None):
         self.lane = lane
         self.algorithm = algorithm
         self.flags = flags or lane
+        self._probes = probes
 
     def begin(self, arena, adds):
         """A pass of the parts of `arena` begins: nothing is kept of the last one."""
@@ -26,6 +28,8 @@ class BSP:
         work = part.work
         if work is not None and (work.crossing is not None or not work.ended):
             wait_for_transfer(work)
+        if part.bucket is None and self._probes is not None:
+            self._probes.count_all_reduce(part.span)
         bound = part.bound.get("all_reduce")
         if bound is None:
             lane = self.flags if part.bucket and not part.bucket.slots else self.lane
@@ -51,6 +55,8 @@ class BSP:
         return self._half("all_gather", part)
 
     def _half(self, collective, part, op=None):
+        if part.bucket is None and self._probes is not None:
+            self._probes.count_half(part.span)
         bound = part.bound.get(collective)
         if bound is None:
             bound = part.bound[collective] = self.lane.bind(collective, part.span, op,

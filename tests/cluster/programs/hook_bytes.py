@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 import mpitrain as mt
 
-STEPS = 3  # too few for the probes that time a compressor
+STEPS = 3
 COUNTER = Path("/sys/class/net/eth0/statistics/tx_bytes")
 
 
