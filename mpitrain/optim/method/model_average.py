@@ -20,7 +20,9 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from mpitrain.comm.metered import metered
 from mpitrain.comm.replicas import average_tensors, differing
+from mpitrain.compressors.stats import Meter
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
@@ -39,7 +41,10 @@ _instances: "WeakSet[ModelAverage]" = WeakSet()  # a model may have several opti
 
 
 class ModelAverage:
-    """`trained` are the optimizer's parameters, and `others` the rest of the model's."""
+    """`trained` are the optimizer's parameters, and `others` the rest of the model's.
+
+    `meter` counts the bytes of its averages.
+    """
 
     def __init__(
         self,
@@ -50,8 +55,11 @@ class ModelAverage:
         others: Named,
         buffers: Buffers,
         shardings: Mapping[str, int],
+        meter: Meter | None = None,
     ) -> None:
-        self._comm, self._rounds, self._buffers = comm, rounds, buffers
+        self._meter = meter or Meter(comm.size)
+        self._unmetered_comm, self._comm = comm, metered(comm, self._meter)
+        self._rounds, self._buffers = rounds, buffers
         self._model, self._trained, self._shardings = model, trained, shardings
         self._params = {name: p for name, p in {**others, **trained}.items() if holds_floats(p)}
         self._initial: dict[str, int] | None = None  # digests of `others` at the first local step
@@ -60,6 +68,8 @@ class ModelAverage:
         self._tensors: Named = {}  # those that hold the mean
         self._replica: dict[str, Tensor] = {}  # their own values, where these may be others
         self._digests: dict[str, int] = {}  # of the mean
+        self._inputs: dict[str, int] = {}  # digests of this rank's weights that went into it
+        self._cost = 0.0, 0.0  # its part of the meter's `other` and `other_off_node`
         self._sketches: Named = {}  # the same, of weights that a change of mode may round
         self._evaluated: Named = {}  # sketches of the mean within a round, until the next step
         self.left_evaluated = False  # the round has ended at other weights than these
@@ -121,22 +131,42 @@ class ModelAverage:
         with self.on_replica():
             self._rounds.finish()
             if self._rounds.local and self._rounds.level:
-                self.average({})
+                self._average(self._to_average({}), self._comm)
             evaluated, self._evaluated = self._evaluated, {}
             self.left_evaluated |= not all(
                 are_close(old, sketch(self._params[name].detach().flatten()), _rounding(old))
                 for name, old in evaluated.items()
             )
 
-    def average(self, stand_ins: Named, comm: Comm | None = None) -> int:
-        """Average the weights that differ, and return their bytes. Collective.
+    def average(self, stand_ins: Named) -> int:
+        """Average the weights that differ; return their bytes for the caller to count. Collective.
 
-        `stand_ins`, such as master weights, are averaged in place of their parameters. `comm` has
-        our ranks, and carries the weights in place of our own.
+        `stand_ins`, such as master weights, are averaged in place of their parameters.
         """
+        tensors = self._to_average(stand_ins)
+        if not self._has_mean_of(tensors):
+            return self._average(tensors, self._unmetered_comm)
+        _write(tensors, self._replica)  # within `on_replica`, that holds the mean
+        nbytes, off_node = self._cost
+        self._meter.add_other(-nbytes, -off_node)  # the evaluation's bytes become the round's
+        self._inputs = {}
+        return sum(tensor.nbytes for tensor in tensors.values())
+
+    def _has_mean_of(self, tensors: Named) -> bool:
+        """Say whether `temporarily` has averaged these values, and still has that. Collective."""
+        if not (self.active and self._inputs):
+            return False
+        is_valid = list(tensors) == list(self._inputs) and all(
+            tensor is self._params[name]
+            and digest(tensor) == self._inputs[name]
+            and digest(self._replica[name]) == self._digests[name]
+            for name, tensor in tensors.items()
+        )
+        return all(self._comm.all_gather_object(is_valid))
+
+    def _to_average(self, stand_ins: Named) -> Named:
         shared = self._tensors.keys() - self._replica.keys()  # they differ only by the program
-        tensors = {n: stand_ins.get(n, x) for n, x in self._apart().items() if n not in shared}
-        return self._average(tensors, comm or self._comm)
+        return {n: stand_ins.get(n, x) for n, x in self._apart().items() if n not in shared}
 
     def _average(self, tensors: Named, comm: Comm) -> int:
         groups = by_sharding(tensors, self._shardings)
@@ -193,7 +223,7 @@ class ModelAverage:
                 copied = {name: x for name, x in tensors.items() if id(x) in merged}
                 copied |= self._named_buffers() if buffers_differ else {}
             self._replica = _copies(copied)
-            self._average({name: param.data for name, param in apart.items()}, self._comm)
+            self._average_for_evaluation(apart)
             if buffers_differ:
                 self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
@@ -204,6 +234,14 @@ class ModelAverage:
         frozen = apart.keys() - trainable.keys()
         rounded = [n for n, x in tensors.items() if id(x) in merged or merged and n in frozen]
         self._sketches = {name: sketch(tensors[name].detach().flatten()) for name in rounded}
+
+    def _average_for_evaluation(self, apart: Named) -> None:
+        """Note what `average` needs to take this mean for the end of the round."""
+        meter = self._meter
+        self._inputs = {name: digest(param) for name, param in apart.items()}
+        nbytes, off_node = meter.other, meter.other_off_node
+        self._average({name: param.data for name, param in apart.items()}, self._comm)
+        self._cost = meter.other - nbytes, meter.other_off_node - off_node
 
     def _is_round_over(self) -> bool:
         """Say whether a synchronization would leave the weights as they are."""

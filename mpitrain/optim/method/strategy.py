@@ -132,8 +132,9 @@ class Strategy:
 
     def _add_model_average(self, model: torch.nn.Module, others: Named, shardings: Any) -> None:
         trained = dict(zip(self._names, self._params, strict=True))
+        buffers = self._model_buffers
         self.model_average = ModelAverage(
-            self.metered_comm, self.rounds, model, trained, others, self._model_buffers, shardings
+            self._comm, self.rounds, model, trained, others, buffers, shardings, self._meter
         )
         self.state.attach(
             optimizer=self._optimizer,
@@ -232,8 +233,7 @@ class Strategy:
             check_averageable(self._dtensors or self._params)
 
     def _average_model(self, params: Sequence[torch.Tensor]) -> int:
-        stand_ins = dict(zip(self._names, params, strict=True))
-        return self.model_average.average(stand_ins, self._comm)  # the caller counts these bytes
+        return self.model_average.average(dict(zip(self._names, params, strict=True)))
 
     def _open_pipeline(self, lockstep: bool) -> None:
         comm, codecs = self._comm, list(self.codecs.values())
