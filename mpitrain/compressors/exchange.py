@@ -8,7 +8,7 @@ all ranks. For n values of b encoded bytes each on p ranks, each rank sends:
     gathered    (p-1) n b bytes        all-gather of whole messages, which every rank sums
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Generator, Sequence
 from functools import lru_cache
 from itertools import pairwise
 
@@ -127,12 +127,20 @@ def reduce_scatter(
     mean: Tensor | None = None,
 ) -> ExchangeSteps:
     """Average this rank's chunk of `values`, which is split at `bounds`, in place or to `mean`."""
+    received = yield from send_to_owners(codec, values, residual, ctx, bounds)
+    own = values[bounds[ctx.rank] : bounds[ctx.rank + 1]]
+    average_rows(codec, received, own if mean is None else mean)
+
+
+def send_to_owners(
+    codec: Codec, values: Tensor, residual: Residual, ctx: RankContext, bounds: Sequence[int]
+) -> Generator[Request, Tensor, Tensor]:
+    """Send each chunk to its owner. Return the messages for this rank's chunk, one row per rank."""
     nbytes = codec.length(longest_chunk(bounds))
     sent = _empty_messages(values, ctx, nbytes)
     encode_chunks(codec, values, sent[:, :nbytes], residual, ctx, bounds)
     received = yield Request("all_to_all", sent)
-    own = values[bounds[ctx.rank] : bounds[ctx.rank + 1]]
-    average_rows(codec, received.view_as(sent)[:, :nbytes], own if mean is None else mean)
+    return received.view_as(sent)[:, :nbytes]
 
 
 @talk_keywords
@@ -150,14 +158,31 @@ def all_gather(
     The sender adds the error of all ranks to its residual, so that nothing is lost in total.
     If `segments` are given, the padding between them is set to zero.
     """
-    nbytes = codec.length(longest_chunk(bounds))
-    messages = _empty_messages(values, ctx, nbytes)
     own = slice(bounds[ctx.rank], bounds[ctx.rank + 1])
     mean = values[own] if mean is None else mean
-    error = None if residual is None else torch.empty_like(mean)
-    seeded(codec, ctx, -1 - ctx.rank).encode(mean, messages[ctx.rank, :nbytes], error)
-    if residual is not None and error is not None:
-        residual[own].add_(error, alpha=ctx.size)
+
+    def encode(message: Tensor) -> None:
+        error = None if residual is None else torch.empty_like(mean)
+        seeded(codec, ctx, -1 - ctx.rank).encode(mean, message, error)
+        if residual is not None and error is not None:
+            residual[own].add_(error, alpha=ctx.size)
+
+    return send_from_owners(codec, encode, values, residual, segments, ctx, bounds)
+
+
+def send_from_owners(
+    codec: Codec,
+    encode: Callable[[Tensor], None],
+    values: Tensor,
+    residual: Residual,
+    segments: Segments,
+    ctx: RankContext,
+    bounds: Sequence[int],
+) -> ExchangeSteps:
+    """Replace `values` by all owners' chunks. `encode(message)` writes that of this rank."""
+    nbytes = codec.length(longest_chunk(bounds))
+    messages = _empty_messages(values, ctx, nbytes)
+    encode(messages[ctx.rank, :nbytes])
     messages = (yield Request("all_gather", messages)).view_as(messages)
     gaps = _find_gaps(segments, values) if segments else ()
     decode_chunks(codec, messages[:, :nbytes], values, bounds, gaps)
