@@ -319,30 +319,39 @@ PUBLIC(mt_pack_votes,
         const int64_t *seeds, int64_t flip),
        (messages, rows, stride, count, values, seeds, flip))
 
-/* The scale is `gain` times the mean magnitude of the groups that are not zero. */
+/* Writes `x` as block `block` of a message of `blocks`, and its values to `decoded` if not NULL.
+ * The scale is `gain` times the mean magnitude of the groups that are not zero. */
+INLINE void pack_bits(const float *restrict x, float gain, uint8_t *restrict message,
+                      int64_t blocks, int64_t block, float *restrict decoded)
+{
+    uint32_t negative[GROUP], positive[GROUP];
+    uint8_t *bytes = message + GROUP * block;
+    float t[BLOCK];
+    const uint8_t nonzero = sign_bits(x, negative, positive);
+    const int used = GROUP * (nonzero ? __builtin_popcount(nonzero) : 1);
+
+    for (int i = 0; i < BLOCK; i++) t[i] = float_of(magnitude(x[i]));
+    const uint16_t scale = (uint16_t)(bits_of(halved(t) / (float)used * gain) >> 16);
+    for (int i = 0; i < GROUP; i++) bytes[i] = (uint8_t)negative[i];
+    ((uint16_t *)(message + GROUP * blocks))[block] = scale;
+    message[(GROUP + 2) * blocks + block] = nonzero;
+    if (decoded) unpack_bits(bytes, nonzero, float_of_bf16(scale), decoded);
+}
+
 INLINE void mt_pack_bits_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
                              const float *values, float *left, float gain)
 {
     const int64_t blocks = (count + BLOCK - 1) / BLOCK;
-    uint32_t negative[GROUP], positive[GROUP];
-    float padded[BLOCK], t[BLOCK];
+    float padded[BLOCK], decoded[BLOCK];
 
     for (int64_t row = 0; row < rows; row++, values += count, messages += stride)
         for (int64_t block = 0; block < blocks; block++) {
             const float *x = whole_block(values, count, block, padded);
-            const uint8_t nonzero = sign_bits(x, negative, positive);
-            const int used = GROUP * (nonzero ? __builtin_popcount(nonzero) : 1);
-            uint8_t *restrict bytes = messages + GROUP * block;
-            for (int i = 0; i < BLOCK; i++) t[i] = float_of(magnitude(x[i]));
-            const uint32_t scale = bits_of(halved(t) / (float)used * gain) >> 16;
-            for (int i = 0; i < GROUP; i++) bytes[i] = (uint8_t)negative[i];
-            ((uint16_t *)(messages + GROUP * blocks))[block] = (uint16_t)scale;
-            messages[(GROUP + 2) * blocks + block] = nonzero;
+            pack_bits(x, gain, messages, blocks, block, left ? decoded : NULL);
             if (!left) continue;
             float *restrict into = left + row * count + BLOCK * block;
             const int64_t length = least(BLOCK, count - BLOCK * block);
-            unpack_bits(bytes, nonzero, float_of(scale << 16), t);
-            for (int64_t i = 0; i < length; i++) into[i] = x[i] - t[i];
+            for (int64_t i = 0; i < length; i++) into[i] = x[i] - decoded[i];
         }
 }
 PUBLIC(mt_pack_bits,
@@ -350,30 +359,35 @@ PUBLIC(mt_pack_bits,
         float *left, float gain),
        (messages, rows, stride, count, values, left, gain))
 
+/* Writes the sum of block `block` of all messages to `into`, without the padding of a short one. */
+INLINE void sum_bits(const uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                     int64_t scaled, int64_t block, float *restrict into)
+{
+    const int64_t blocks = (count + BLOCK - 1) / BLOCK;
+    const int64_t length = least(BLOCK, count - BLOCK * block);
+    float decoded[BLOCK];
+
+    for (int64_t row = 0; row < rows; row++) {
+        const uint8_t *message = messages + row * stride;
+        const uint16_t *scales = (const uint16_t *)(message + GROUP * blocks);
+        const float scale = scaled ? float_of_bf16(scales[block]) : 1;
+        const uint8_t nonzero = message[(GROUP + 2 * scaled) * blocks + block];
+        if (row == 0 && length == BLOCK) {
+            unpack_bits(message + GROUP * block, nonzero, scale, into);
+            continue;
+        }
+        unpack_bits(message + GROUP * block, nonzero, scale, decoded);
+        if (row == 0) memcpy(into, decoded, (size_t)length * sizeof *into);
+        else
+            for (int64_t i = 0; i < length; i++) into[i] += decoded[i];
+    }
+}
+
 INLINE void mt_sum_bits_any(const uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
                             float *total, int64_t scaled)
 {
-    const int64_t blocks = (count + BLOCK - 1) / BLOCK;
-    float decoded[BLOCK];
-
-    for (int64_t block = 0; block < blocks; block++) {
-        const int64_t length = least(BLOCK, count - BLOCK * block);
-        float *restrict into = total + BLOCK * block;
-        for (int64_t row = 0; row < rows; row++) {
-            const uint8_t *message = messages + row * stride;
-            const uint16_t *scales = (const uint16_t *)(message + GROUP * blocks);
-            const float scale = scaled ? float_of((uint32_t)scales[block] << 16) : 1;
-            const uint8_t nonzero = message[(GROUP + 2 * scaled) * blocks + block];
-            if (row == 0 && length == BLOCK) {
-                unpack_bits(message + GROUP * block, nonzero, scale, into);
-                continue;
-            }
-            unpack_bits(message + GROUP * block, nonzero, scale, decoded);
-            if (row == 0) memcpy(into, decoded, (size_t)length * sizeof *into);
-            else
-                for (int64_t i = 0; i < length; i++) into[i] += decoded[i];
-        }
-    }
+    for (int64_t block = 0; BLOCK * block < count; block++)
+        sum_bits(messages, rows, stride, count, scaled, block, total + BLOCK * block);
 }
 PUBLIC(mt_sum_bits,
        (const uint8_t *messages, int64_t rows, int64_t stride, int64_t count, float *total,

@@ -27,16 +27,9 @@ enum {
 
 /* ---- bfloat16 -------------------------------------------------------------------------------- */
 
-INLINE float wide(uint16_t half) { return float_of((uint32_t)half << 16); }
-
-/* Rounds to nearest even; a NaN stays one. */
 INLINE void pack_bf16(const float *restrict values, int64_t count, uint16_t *restrict message)
 {
-    for (int64_t i = 0; i < count; i++) {
-        uint32_t bits = bits_of(values[i]);
-        uint32_t rounded = (bits + 0x7fff + (bits >> 16 & 1)) >> 16;
-        message[i] = (uint16_t)(magnitude(values[i]) > 0x7f800000 ? 0x7fc0 : rounded);
-    }
+    for (int64_t i = 0; i < count; i++) message[i] = bf16_of(values[i]);
 }
 
 INLINE void mt_pack_bf16_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
@@ -48,7 +41,7 @@ INLINE void mt_pack_bf16_any(uint8_t *messages, int64_t rows, int64_t stride, in
 PUBLIC(mt_pack_bf16,
        (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values),
        (messages, rows, stride, count, values))
-SUMS(mt_sum_bf16, uint16_t, wide)
+SUMS(mt_sum_bf16, uint16_t, float_of_bf16)
 DECODES(mt_decode_bf16, mt_sum_bf16)
 
 /* ---- float16 --------------------------------------------------------------------------------- */

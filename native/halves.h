@@ -43,4 +43,13 @@ MT_INLINE uint16_t narrow_one(float value)
     return (uint16_t)(half | (bits >> 16 & 0x8000));
 }
 
+MT_INLINE float float_of_bf16(uint16_t half) { return float_of((uint32_t)half << 16); }
+
+/* Rounds to nearest even; a NaN stays one. */
+MT_INLINE uint16_t bf16_of(float value)
+{
+    uint32_t bits = bits_of(value), rounded = (bits + 0x7fff + (bits >> 16 & 1)) >> 16;
+    return (uint16_t)((bits & 0x7fffffff) > 0x7f800000 ? 0x7fc0 : rounded);
+}
+
 #endif
