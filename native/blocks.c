@@ -249,6 +249,7 @@ DECODES(mt_decode_signs, mt_sum_signs)
  * Bit k of byte i of a block stands for number i of group k. See compressors/sign_bits.py. */
 
 enum { GROUP = 32, GROUPS = BLOCK / GROUP };
+enum { AHEAD = 2, LINE = 16 };  /* blocks by which a prefetch leads; floats in a cache line */
 
 /* Returns block `block` of `values`; a short one is copied to `padded`, with zeros behind it. */
 INLINE const float *whole_block(const float *values, int64_t count, int64_t block, float *padded)
@@ -258,6 +259,13 @@ INLINE const float *whole_block(const float *values, int64_t count, int64_t bloc
     if (length >= BLOCK) return values + BLOCK * block;
     memset(padded, 0, BLOCK * sizeof *padded);
     return memcpy(padded, values + BLOCK * block, (size_t)length * sizeof *padded);
+}
+
+/* Starts to load a later block of `values`, so that the work on this one hides the wait. */
+INLINE void prefetch(const float *values, int64_t count, int64_t block)
+{
+    if (BLOCK * (block + AHEAD + 1) > count) return;
+    for (int i = 0; i < BLOCK; i += LINE) __builtin_prefetch(values + BLOCK * (block + AHEAD) + i);
 }
 
 /* Writes the bits of the negative and of the positive numbers; returns those of the groups. */
@@ -347,6 +355,8 @@ INLINE void mt_pack_bits_any(uint8_t *messages, int64_t rows, int64_t stride, in
     for (int64_t row = 0; row < rows; row++, values += count, messages += stride)
         for (int64_t block = 0; block < blocks; block++) {
             const float *x = whole_block(values, count, block, padded);
+            prefetch(values, count, block);
+            if (left) prefetch(left + row * count, count, block);
             pack_bits(x, gain, messages, blocks, block, left ? decoded : NULL);
             if (!left) continue;
             float *restrict into = left + row * count + BLOCK * block;
@@ -400,3 +410,31 @@ void mt_decode_bits(const uint8_t *messages, int64_t rows, int64_t stride, int64
     for (int64_t row = 0; row < rows; row++)
         mt_sum_bits(messages + row * stride, 1, 0, count, values + row * count, scaled);
 }
+
+/* The work of a chunk's owner: see `ScaledSigns._encode_mean`. The mean never reaches memory.
+ * It has torch's bits where torch's `add(alpha=)` is a fused multiply-add. */
+INLINE void mt_pack_mean_bits_any(const uint8_t *received, int64_t rows, int64_t stride,
+                                  int64_t count, float *residual, uint8_t *message, float gain,
+                                  float limit)
+{
+    const int64_t blocks = (count + BLOCK - 1) / BLOCK;
+    const float size = (float)rows, share = (float)(1.0 / (double)rows);
+    float mean[BLOCK], decoded[BLOCK];
+
+    for (int64_t block = 0; block < blocks; block++, residual += BLOCK) {
+        const int64_t length = least(BLOCK, count - BLOCK * block);
+        if (length < BLOCK) memset(mean, 0, sizeof mean);
+        sum_bits(received, rows, stride, count, 1, block, mean);
+        for (int64_t i = 0; i < length; i++) {
+            float x = fmaf(share, residual[i], mean[i] / size);
+            x = x > limit ? limit : x;  /* a NaN stays one */
+            mean[i] = x < -limit ? -limit : x;
+        }
+        pack_bits(mean, gain, message, blocks, block, decoded);
+        for (int64_t i = 0; i < length; i++) residual[i] = (mean[i] - decoded[i]) * size;
+    }
+}
+PUBLIC(mt_pack_mean_bits,
+       (const uint8_t *received, int64_t rows, int64_t stride, int64_t count, float *residual,
+        uint8_t *message, float gain, float limit),
+       (received, rows, stride, count, residual, message, gain, limit))

@@ -65,7 +65,7 @@ def build(output=OUTPUT, sanitize=False):
             ("in_place.c", "in_place", []), ("regions.c", "regions", []), ("ops.c", "ops", []),
             ("bulk.c", "bulk", []), ("casts.c", "casts", []), ("blocks.c", "blocks", []),
             ("select.c", "select", []), ("sparse.c", "sparse", []), ("gate.c", "gate", []),
-            ("exit_status.c", "exit_status", []),
+            ("exit_status.c", "exit_status", []), ("sweeps.c", "sweeps", []),
             ("choose.c", "choose", ["-DMT_X86"] if x86 else []),
             ("folds.c", "plain", ["-DMT_VARIANT=plain"])]
     if x86:
@@ -76,7 +76,7 @@ def build(output=OUTPUT, sanitize=False):
         for (source, _, flags), target in zip(jobs, objects, strict=True):
             _run([*command, *flags, "-c", str(HERE / source), "-o", target])
         made = f"{output}.{os.getpid()}"  # renamed when whole: ranks may have the old one mapped
-        _run([*command, "-shared", *objects, "-o", made])
+        _run([*command, "-shared", *objects, "-lm", "-o", made])
         os.replace(made, output)
     _build_extension(command, output.with_name(EXTENSION))
     return output

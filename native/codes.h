@@ -2,8 +2,9 @@
  *
  * Contract: the same bits as the torch code that stands beside each call in Python (payloads of NaN
  * excepted, and the integers of a block that is not finite), on every processor: no fused
- * multiply-add, sums in one order. One pass over memory: what is worked on twice stays in the
- * first-level cache. Memory is aligned to its type; nothing overlaps. It knows nothing of ranks.
+ * multiply-add but an explicit `fmaf`, sums in one order. One pass over memory: what is worked on
+ * twice stays in the first-level cache. Memory is aligned to its type; nothing overlaps. It knows
+ * nothing of ranks.
  *
  * Sums, packing and decoding take `rows` messages, each `stride` bytes behind the one before, of
  * `count` numbers each. What is packed or decoded, and its residual, is `rows` times `count`
@@ -22,13 +23,15 @@
 
 #define INLINE MT_INLINE
 
-/* Defines `name` as `name`_any, compiled twice: for any processor, and for AVX2. */
+/* Defines `name` as `name`_any, compiled twice: for any processor, and for AVX2 with FMA. */
 #if defined(__x86_64__)
 #define PUBLIC(name, parameters, arguments)                                                        \
-    __attribute__((target("avx2"))) static void name##_avx2 parameters { name##_any arguments; }   \
+    __attribute__((target("avx2,fma")))                                                            \
+    static void name##_avx2 parameters { name##_any arguments; }                                   \
     void name parameters                                                                           \
     {                                                                                              \
-        if (__builtin_cpu_supports("avx2")) name##_avx2 arguments;                                 \
+        if (__builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma"))                       \
+            name##_avx2 arguments;                                                                 \
         else name##_any arguments;                                                                 \
     }
 #else

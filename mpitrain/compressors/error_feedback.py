@@ -19,6 +19,7 @@ from torch import Tensor
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, traits_of
+from mpitrain.compressors.sweeps import in_cache, sweep
 from mpitrain.errors import ResultWarning
 from mpitrain.utils import flatten
 from mpitrain.utils.user_code import warn
@@ -48,6 +49,7 @@ class Spans(NamedTuple):
 
     previous: Tensor
     residual: Tensor  # receives the next one
+    decay: float = 1.0  # by which `previous` is still to be multiplied
 
 
 class ErrorFeedback:
@@ -65,11 +67,14 @@ class ErrorFeedback:
         segments: Sequence[Segment],
         context: RankContext,
     ) -> ExchangeSteps:
-        """Compress and average `values`. `spans` is the result of `ResidualBuffer.spans`."""
-        (previous, residual), step = spans, context.turn
+        """Compress and average `values`. `spans` comes from `ResidualBuffer.take_spans`."""
+        (previous, residual, decay), step = spans, context.turn
         unused = [slice(segment.begin, segment.end) for segment in segments if not segment.used]
-        postponed = [(where, previous[where].clone()) for where in unused]
-        values.add_(previous, alpha=context.scale)
+        postponed = [(where, previous[where] * decay) for where in unused]
+        if decay == 1:
+            values.add_(previous, alpha=context.scale)
+        else:
+            sweep(_add_decayed, values, previous, decay, float(context.scale))
         for where in unused:  # the optimizer may skip this parameter, which would lose its residual
             values[where] = 0
         check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
@@ -100,6 +105,11 @@ class ErrorFeedback:
             )
 
 
+def _add_decayed(values: Tensor, residual: Tensor, decay: float, scale: float) -> None:
+    for part, its_residual in zip(in_cache(values), in_cache(residual), strict=True):
+        part.add_(its_residual * decay, alpha=scale)
+
+
 def has_feedback(kind: Kind) -> bool:
     return kind != "flags" and kind[2] is not None and kind[2].feedback
 
@@ -127,6 +137,8 @@ class ResidualBuffer:
         self._committed: dict[Kind, Tensor] = {}
         self._pending: dict[Kind, Tensor] = {}
         self._passes = 0  # since the last step
+        self._decay = 1.0  # the factor of the last `multiply`
+        self._undecayed: dict[Kind, list[slice]] = {}  # the committed values that still lack it
         self._loaded: dict[int, Tensor] = {}  # committed, but without a place in the flat tensors
         self.unsent: dict[int, Tensor] = {}  # the same, pending: a pass pops what it sends
         self.assign_shards: Callable[[Any], Iterable[Shard]] = lambda layout: ()
@@ -151,8 +163,8 @@ class ResidualBuffer:
 
     def spans(self, kind: Kind, span: Tensor) -> tuple[Tensor, Tensor]:
         """Return the residual of a gradient span or of our shard, and where to write the next."""
-        where = slice(span.storage_offset(), span.storage_offset() + span.numel())
-        _, where = self.shards.get((kind, int(where.start)), (None, where))
+        self._apply_decay()
+        where = self._locate(kind, span)
         committed, pending = self._committed[kind][where], self._pending[kind][where]
         if not self.accumulating:
             return committed, pending
@@ -161,6 +173,21 @@ class ResidualBuffer:
         if finite.is_cpu:  # reading it from a GPU would wait for the device
             return pending if finite else committed, pending
         return torch.where(finite, pending, committed), pending
+
+    def take_spans(self, kind: Kind, span: Tensor) -> Spans:
+        """Return `spans` for an exchange, which overwrites them and so can apply their decay."""
+        where, undecayed = self._locate(kind, span), self._undecayed.get(kind, [])
+        for i, around in enumerate(() if self.accumulating else undecayed):
+            if around.start <= where.start and where.stop <= around.stop:
+                rest = slice(around.start, where.start), slice(where.stop, around.stop)
+                undecayed[i : i + 1] = [each for each in rest if each.start < each.stop]
+                residual = self._committed[kind][where]
+                return Spans(residual, residual, self._decay)
+        return Spans(*self.spans(kind, span))
+
+    def _locate(self, kind: Kind, span: Tensor) -> slice:
+        offset = int(span.storage_offset())
+        return self.shards.get((kind, offset), (None, slice(offset, offset + span.numel())))[1]
 
     def commit(self, discarded: Collection[int] = ()) -> None:
         """Keep what the passes have written, except for the parameters with these indices."""
@@ -214,10 +241,24 @@ class ResidualBuffer:
             )
 
     def multiply(self, factor: float) -> None:
-        """Multiply the committed values by `factor`, between passes."""
+        """Multiply the committed values by `factor`, between passes.
+
+        In place, that is left to their next exchange or reader, which saves a pass over memory.
+        """
+        self._apply_decay()
+        self._decay = float(factor)
         self._loaded = {index: tensor * factor for index, tensor in self._loaded.items()}
-        for flat in self._committed.values():
-            flat.mul_(factor)
+        for kind, flat in self._committed.items():
+            if flat is self._pending[kind]:
+                self._undecayed[kind] = [slice(0, len(flat))]
+            else:
+                flat.mul_(factor)
+
+    def _apply_decay(self) -> None:
+        while self._undecayed:
+            kind, ranges = self._undecayed.popitem()
+            for where in ranges:
+                self._committed[kind][where].mul_(self._decay)
 
     @_released_keywords
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
@@ -237,6 +278,7 @@ class ResidualBuffer:
         self.state.average(all_reduce_mean)
 
     def norm(self) -> float:
+        self._apply_decay()
         return flatten.norm([*self._committed.values(), *self._loaded.values()])
 
     def state_dict(self, names: Sequence[str]) -> dict[str, Tensor]:
@@ -336,6 +378,7 @@ class ResidualBuffer:
 
     def _views(self, flats: dict[Kind, Tensor] | None = None) -> dict[int, Tensor]:
         """Return each parameter's view or piece of `flats`, by default of the committed values."""
+        self._apply_decay()
         if self._layout is None:
             return {}
         return {

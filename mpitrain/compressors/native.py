@@ -47,6 +47,22 @@ def library_for(values: Tensor) -> CDLL | None:
     return library() if supported else None
 
 
+def fma_kernel(name: str) -> Callable[..., None] | None:
+    """Return a kernel that uses fused multiply-adds, or None if torch would round otherwise.
+
+    An older library may lack it. It has no declared types, so it takes ctypes values.
+    """
+    return getattr(library(), name, None) if _torch_uses_fma() else None
+
+
+@cache
+def _torch_uses_fma() -> bool:
+    """Return whether `add(alpha=)` rounds once on this CPU, in its vector loop and in the tail."""
+    x = torch.full((255,), 1 + 2**-12, dtype=torch.float32, device="cpu")
+    sums = torch.full_like(x, -1).add_(x, alpha=1 + 2**-12)
+    return set(sums.tolist()) == {2**-11 + 2**-24}
+
+
 def address(tensor: Tensor | None) -> int | None:
     return None if tensor is None else tensor.data_ptr()
 

@@ -10,7 +10,9 @@ Each of the three fields is stored for all blocks before the next begins. The la
 embedding rows at exactly zero, and lets a rank abstain from a vote.
 """
 
+from ctypes import c_float, c_int64, c_void_p
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, ClassVar
 
 import torch
@@ -19,11 +21,11 @@ from torch import Tensor
 from mpitrain._compat import talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.cast import BF16
-from mpitrain.compressors.exchange import all_gather, cached_bounds, reduce_scatter, two_step
+from mpitrain.compressors.exchange import cached_bounds, send_from_owners, send_to_owners, two_step
 from mpitrain.compressors.fused import Kernels
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
 from mpitrain.compressors.quantizers import BLOCK, pairwise_sum, reseeded, to_blocks
-from mpitrain.compressors.rows import RowCodec
+from mpitrain.compressors.rows import RowCodec, average_rows
 
 GROUPS, GROUP = 8, BLOCK // 8  # a block has 8 groups of 32 values
 
@@ -118,11 +120,34 @@ class ScaledSigns(SignBits):
     ) -> ExchangeSteps:
         bounds = cached_bounds(values.numel(), ctx.size, BLOCK)
         own = slice(bounds[ctx.rank], bounds[ctx.rank + 1])
-        yield from reduce_scatter(self, values, residual, segments, ctx, bounds)
-        if residual is not None:  # a timing probe has none
-            values[own].add_(residual[own], alpha=1 / ctx.size).clamp_(-self.limit, self.limit)
-            residual[own].zero_()
-        yield from all_gather(self, values, residual, segments, ctx, bounds)
+        received = yield from send_to_owners(self, values, residual, ctx, bounds)
+        own_residual = None if residual is None else residual[own]  # a timing probe has none
+        encode = partial(self._encode_mean, received, values[own], own_residual)
+        yield from send_from_owners(self, encode, values, residual, segments, ctx, bounds)
+
+    def _encode_mean(
+        self, received: Tensor, scratch: Tensor, residual: Residual, message: Tensor
+    ) -> None:
+        """Encode the mean of the `received` rows and of the owner's `residual`, and renew that."""
+        if residual is not None and self._try_mean_kernel(received, residual, message):
+            return
+        mean, size = scratch, len(received)
+        average_rows(self, received, mean)
+        if residual is not None:
+            mean.add_(residual, alpha=1 / size).clamp_(-self.limit, self.limit)
+        self.encode(mean, message, residual)
+        if residual is not None:
+            residual.mul_(size)
+
+    def _try_mean_kernel(self, received: Tensor, residual: Tensor, message: Tensor) -> bool:
+        if not (native.library_for(residual) and self._keeps_methods_of(ScaledSigns)):
+            return False
+        if kernel := native.fma_kernel("mt_pack_mean_bits"):
+            shape = map(c_int64, (len(received), received.stride(0), len(residual)))
+            outputs = c_void_p(residual.data_ptr()), c_void_p(message.data_ptr())
+            options = c_float(self.gain), c_float(self.limit)
+            kernel(c_void_p(received.data_ptr()), *shape, *outputs, *options)
+        return kernel is not None
 
     def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
         if native.try_rows("mt_pack_bits", messages, values, native.address(residual), self.gain):

@@ -2,18 +2,16 @@
 
 Each works on one parameter and its buffer, which holds the anchor while the rank trains and the
 delta during the exchange; see `replica`. The buffer has the parameter's shape, at least 32 bits,
-and no gaps in memory.
+and no gaps in memory. The private torch functions define the bits; see `sweep` for their kernels.
 """
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from mpitrain.compressors.sweeps import in_cache, sweep
 from mpitrain.gradients.arena import flat_view
-
-CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
 
 
 class OuterStep(NamedTuple):
@@ -24,39 +22,51 @@ class OuterStep(NamedTuple):
     nesterov: bool = True
     velocity: Tensor | None = None  # flat, in the delta's order in memory; None without momentum
 
-    @torch.no_grad()
     def compute(self, delta: Tensor) -> None:
         """Update v = momentum * v + d, and replace d by lr * (d + momentum * v), or by lr * v."""
-        if self.velocity is not None:
-            delta = flat_view(delta)
-            torch.add(delta, self.velocity, alpha=self.momentum, out=self.velocity)
-            if self.nesterov:
-                delta.add_(self.velocity, alpha=self.momentum)
-            else:
-                delta.copy_(self.velocity)
-        if self.lr != 1:
-            delta.mul_(self.lr)
+        if self.velocity is not None or self.lr != 1:
+            _take(self, None, delta)
 
 
-@torch.no_grad()
 def swap_delta(param: Tensor, buffer: Tensor) -> None:
     """Replace the anchor in `buffer` by `param` - anchor, and `param` by the anchor."""
-    for values, anchor in zip(_in_cache(param), _in_cache(buffer), strict=True):
+    sweep(_swap_delta, param, buffer)
+
+
+def step_and_write_back(param: Tensor, buffer: Tensor, step: OuterStep) -> None:
+    """Add `step` of the mean delta in `buffer` to `param`; copy the sum back as the new anchor."""
+    _take(step, param, buffer)
+
+
+def _take(step: OuterStep, param: Tensor | None, buffer: Tensor) -> None:
+    options = float(step.lr), float(step.momentum), bool(step.nesterov)
+    sweep(_outer_step, param, buffer, step.velocity, *options)
+
+
+def _swap_delta(param: Tensor, buffer: Tensor) -> None:
+    for values, anchor in zip(in_cache(param), in_cache(buffer), strict=True):
         delta = values - anchor
         values.copy_(anchor)
         anchor.copy_(delta)
 
 
-@torch.no_grad()
-def step_and_write_back(param: Tensor, buffer: Tensor, step: OuterStep) -> None:
-    """Add `step` of the mean delta in `buffer` to `param`; copy the sum back as the new anchor."""
-    step.compute(buffer)
-    param.add_(buffer)
-    buffer.copy_(param)
-
-
-def _in_cache(tensor: Tensor) -> Sequence[Tensor]:
-    """Split a large CPU tensor by rows."""
-    if tensor.numel() <= CACHE_CHUNK or not tensor.is_cpu:
-        return (tensor,)
-    return tensor.split(max(1, CACHE_CHUNK * len(tensor) // tensor.numel()))
+def _outer_step(
+    param: Tensor | None,
+    buffer: Tensor,
+    velocity: Tensor | None,
+    lr: float,
+    momentum: float,
+    nesterov: bool,
+) -> None:
+    if velocity is not None:
+        delta = flat_view(buffer)
+        torch.add(delta, velocity, alpha=momentum, out=velocity)
+        if nesterov:
+            delta.add_(velocity, alpha=momentum)
+        else:
+            delta.copy_(velocity)
+    if lr != 1:
+        buffer.mul_(lr)
+    if param is not None:
+        param.add_(buffer)
+        buffer.copy_(param)

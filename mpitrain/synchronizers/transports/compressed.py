@@ -207,7 +207,7 @@ class CompressedTransport:
             for slot, lo, hi in _slots(part)
         ]
         kind = part.bucket.kind
-        spans = Spans(*self.residuals.spans(kind, part.span)) if compressor.feedback else None
+        spans = self.residuals.take_spans(kind, part.span) if compressor.feedback else None
         shard = spans and self.residuals.shards.get((kind, part.span.storage_offset()))
         used = ((slot.index, slice(lo, hi)) for slot, lo, hi in _slots(part) if slot.used)
         unsent = [(where, held.pop(i)) for i, where in used if i in held] if held else []

@@ -1,0 +1,80 @@
+"""Runs an elementwise torch function as one kernel, which passes over memory only once.
+
+The function `_name` has the kernels `mt_name` in native/sweeps.c and `name` in `triton_kernels`,
+with the same bits. Its first two arguments are tensors of one shape, of which the first may be
+None. The others are flat tensors of as many elements, None, floats or booleans. The kernels take
+plain float32 tensors, and bfloat16 for the first; for all others the function itself runs.
+"""
+
+from collections.abc import Callable, Sequence
+from ctypes import c_float, c_int64, c_void_p
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from mpitrain.compressors import fused, native
+
+CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
+Argument = Tensor | float | bool | None
+
+
+@torch.no_grad()
+def sweep(
+    function: Callable[..., None], first: Tensor | None, second: Tensor, *rest: Argument
+) -> None:
+    """Call function(first, second, *rest), or one of its kernels."""
+    if not (_supports(first, second, rest) and _try_kernel(function, (first, second, *rest))):
+        function(first, second, *rest)
+    elif first is not None:  # autograd must notice that a saved parameter has changed
+        torch.autograd.graph.increment_version(first)
+
+
+def in_cache(tensor: Tensor) -> Sequence[Tensor]:
+    """Split a large CPU tensor by rows, so that the temporaries of a torch function are small."""
+    if tensor.numel() <= CACHE_CHUNK or not tensor.is_cpu:
+        return (tensor,)
+    return tensor.split(max(1, CACHE_CHUNK * len(tensor) // tensor.numel()))
+
+
+def _supports(first: Tensor | None, second: Tensor, rest: Sequence[Argument]) -> bool:
+    """Return whether the kernels can treat these tensors as arrays in the same order."""
+
+    def is_array(tensor: Tensor, *dtypes: torch.dtype) -> bool:
+        return (
+            type(tensor) in (Tensor, torch.nn.Parameter)
+            and tensor.dtype in dtypes
+            and tensor.device == second.device
+            and tensor.numel() == second.numel()
+            and _is_dense(tensor)
+        )
+
+    if not all(is_array(x, torch.float32) for x in (second, *rest) if isinstance(x, Tensor)):
+        return False
+    return first is None or is_array(first, *fused.DTYPES) and _same_order(first, second)
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    if tensor.is_contiguous():
+        return True
+    return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride)[::-1]).is_contiguous()
+
+
+def _same_order(a: Tensor, b: Tensor) -> bool:
+    return a.stride() == b.stride() or a.is_contiguous() and b.is_contiguous()
+
+
+def _try_kernel(function: Callable[..., None], arguments: Sequence[Any]) -> bool:
+    first, second, *_ = arguments
+    name = function.__name__.lstrip("_")
+    if second.is_cpu and (kernel := native.fma_kernel(f"mt_{name}")):
+        is_bf16 = first is not None and first.dtype == torch.bfloat16
+        kernel(c_int64(second.numel()), c_int64(is_bf16), *map(_to_c, arguments))
+        return True
+    return False
+
+
+def _to_c(argument: Argument) -> c_void_p | c_int64 | c_float:
+    if argument is None or isinstance(argument, Tensor):
+        return c_void_p(native.address(argument))
+    return c_int64(argument) if isinstance(argument, bool) else c_float(argument)
