@@ -24,6 +24,7 @@ from mpitrain.gradients.exchange import Gradients
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.utils.digests import are_close, has_mean, sketch
 from mpitrain.utils.dtensors import is_dtensor, shard_of
+from mpitrain.utils.gpu_streams import HostCopy
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import values_of
 from mpitrain.utils.torch_compat import disable_dynamo, scale_if_any
@@ -152,7 +153,8 @@ class DriftCheck:
     """Warns once if trained parameters, of those in `params`, differ between the ranks of `comm`.
 
     Call `take` for each message that can carry a checksum, and `sample` whenever the weights should
-    be equal. It counts the messages, not the steps, since a faulty rank may skip a step.
+    be equal. It counts the messages, not the steps, since a faulty rank may skip a step. On a GPU,
+    a sample is sent one message later, so that the host need not wait for it.
 
     Only the `reduced` ones must be equal. The rest are compared unless another method reduces them,
     or they differ by design: before they are first trained.
@@ -174,7 +176,9 @@ class DriftCheck:
         self._used = set(reduced)  # and the others that get gradients, unlike a moving average
         self._hooks = ExitStack()
         _reduced[id(self)] = self._reduced = set(map(id, reduced))
-        self._sketches: dict[str, torch.Tensor] = {}
+        self._sketches: dict[str, HostCopy] = {}
+        self._reads_late = any(param.device.type != "cpu" for param in reduced)
+        self._postponed: dict[str, HostCopy] | None = None  # the sketches for the next message
         self._messages = 0
         self._steps: Counter[int] = Counter()  # since the last message, by the optimizer's id
 
@@ -212,18 +216,20 @@ class DriftCheck:
             if flat.numel() > SAMPLE_ELEMENTS:
                 blocks = flat.split(SAMPLE_ELEMENTS)
                 flat = blocks[self._messages // DRIFT_INTERVAL % len(blocks)]
-            self._sketches[name] = sketch(flat)
+            self._sketches[name] = HostCopy(sketch(flat))
 
     def take(self) -> Sample | None:
         """Return what this message is to carry; None on all ranks if nothing is due. Local."""
-        was_due = self._due
+        copies = self._sketches if self._due else None
+        self._sketches = {}
         self._steps.clear()
         self._messages += 1
         self._due = self._messages % DRIFT_INTERVAL == 0 or self._messages in EARLY_SAMPLES
-        if not was_due:
+        if self._reads_late:
+            copies, self._postponed = self._postponed, copies
+        if copies is None:
             return None
-        sketches = {name: x.cpu() for name, x in self._sketches.items() if x.numel()}
-        self._sketches = {}
+        sketches = {name: copy.result() for name, copy in copies.items() if copy.result().numel()}
         self.in_doubt &= not sketches
         values = list(sketches.values())
         checksum = crc32(torch.cat(values).view(torch.uint8).numpy().data) if values else 0

@@ -54,6 +54,23 @@ class SharedStreams:
         return pairs
 
 
+class HostCopy:
+    """A copy of a small tensor on its way to the host, behind the work on the current stream."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self._event: torch.Event | None = None
+        is_gpu = tensor.device.type in GPU_TYPES
+        self._copy = tensor.to("cpu", non_blocking=is_gpu, copy=True)
+        if is_gpu:
+            self._event = torch.accelerator.current_stream(tensor.device).record_event()
+
+    def result(self) -> torch.Tensor:
+        """Return the copy. The host waits only if the GPU has not got that far."""
+        if self._event is not None and not self._event.query():
+            self._event.synchronize()
+        return self._copy
+
+
 def is_capturing() -> bool:
     """Return whether the current CUDA stream is being captured into a graph."""
     try:

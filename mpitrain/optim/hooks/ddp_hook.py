@@ -26,7 +26,7 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Bucket, Slot
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.method.strategy import Strategy
-from mpitrain.utils.gpu_streams import SharedStreams
+from mpitrain.utils.gpu_streams import HostCopy, SharedStreams
 from mpitrain.utils.protocols import Work
 from mpitrain.utils.torch_compat import never_compile
 
@@ -80,6 +80,7 @@ class BucketReducer:
         self._in_flight: deque[InFlight] = deque()
         self._sample: Sample | None = None  # whose checksum this backward sends
         self._flags: Tensor | None = None  # which carry it
+        self._unread: tuple[Sample, HostCopy] | None = None  # with the mean of its flags
 
     def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
         strategy, buffer = self.strategy, bucket.buffer()
@@ -164,7 +165,7 @@ class BucketReducer:
             torch._foreach_copy_(memory.gradients, gradients)
         if self._sample is not None and (part.flag_bytes or not gradients):
             self._flags = memory.values[-2 * CHECKSUM_BITS :]
-            self._flags.copy_(_as_flags(self._sample.checksum))
+            self._flags.copy_(_as_flags(self._sample.checksum), non_blocking=True)
         if self._kept:
             work = part.work = strategy.transport.start(part)
         else:
@@ -201,16 +202,30 @@ class BucketReducer:
         futures, self._futures = self._futures, []
         while self._in_flight:
             self._complete_oldest()
-        if self._sample is not None and self._arena is not None:
-            if not (last := self._arena.buckets[-1]).slots:  # no gradient is sent dense
-                self._launch(strategy, last)
-                self._complete_oldest()
-            flags, self._flags = self._flags, None
-            if flags is not None and flags.cpu().count_nonzero() > CHECKSUM_BITS:
-                self._sample.report()
+        self._compare_checksums(strategy)
         self.finish([buffer for _, buffer in futures if not buffer.is_sparse])
         for future, buffer in futures:
             future.set_result(buffer)
+
+    def _compare_checksums(self, strategy: Strategy) -> None:
+        """Report if the flags differed. Those on a GPU are read in the next backward."""
+        self._read_flags()
+        if self._sample is None or self._arena is None:
+            return
+        if not (last := self._arena.buckets[-1]).slots:  # no gradient is sent dense
+            self._launch(strategy, last)
+            self._complete_oldest()
+        flags, self._flags = self._flags, None
+        assert flags is not None
+        self._unread = self._sample, HostCopy(flags)
+        if flags.device.type == "cpu":
+            self._read_flags()
+
+    def _read_flags(self) -> None:
+        if self._unread is not None:
+            (sample, flags), self._unread = self._unread, None
+            if flags.result().count_nonzero() > CHECKSUM_BITS:
+                sample.report()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A copy of a DDP model lists its hooks but does not call them, so it needs no state."""
