@@ -10,6 +10,7 @@ from torch import Tensor
 from mpitrain.data import checks
 from mpitrain.errors import ResultWarning
 from mpitrain.executors.engine.control import FINGERPRINTS
+from mpitrain.utils.gpu_streams import HostCopy
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import never_compile
 from mpitrain.utils.user_code import warn
@@ -27,7 +28,9 @@ class SameBatchesCheck:
     def __init__(self, params: Sequence[Tensor], comm: Comm) -> None:
         self._comm, self._steps = comm, 0
         self._fingerprint = comm.control.fingerprint = comm.control.common_fingerprint = 0
-        self._summaries: dict[int, Tensor] = {}  # norm and sum, by parameter
+        self._summaries: dict[int, HostCopy] = {}  # norm and sum, by parameter
+        on_gpu = any(param.device.type != "cpu" for param in params)
+        self._read_step = STEP + 1 if on_gpu else STEP  # so that the host need not wait for them
         self._handles = [
             param.register_post_accumulate_grad_hook(partial(self._record, index))
             for index, param in enumerate(params)
@@ -38,15 +41,16 @@ class SameBatchesCheck:
     def _record(self, index: int, param: Tensor) -> None:
         grad = param.grad
         if self._steps == STEP - 1 and type(grad) is Tensor and grad.layout is torch.strided:
-            self._summaries[index] = torch.stack([grad.detach().norm(), grad.detach().sum()])
+            summary = torch.stack([grad.detach().norm(), grad.detach().sum()])
+            self._summaries[index] = HostCopy(summary)
 
     def step(self) -> None:
         """Call it after each step. Local."""
         comm, control = self._comm, self._comm.control
         self._steps += 1
-        if self._steps == STEP:
+        if self._steps == self._read_step:
             self.close()
-            pairs = [summary.abs().tolist() for summary in self._summaries.values()]
+            pairs = [summary.result().abs().tolist() for summary in self._summaries.values()]
             norm, total = (sum(pair[column] for pair in pairs) for column in (0, 1))
             if 0 < norm < torch.inf and not checks.dividing_samplers:
                 text = f"{norm:.4e} {total:.4e}"  # the kernels of a GPU need not be deterministic
