@@ -1,10 +1,13 @@
 """A round's result reaches master weights. The oracle is the same run on a float32 model."""
 
+from unittest import mock
+
 import pytest
 import torch
 
 import mpitrain as mt
 from mpitrain.comm.threaded import run
+from mpitrain.synchronizers.inner import master_weights
 
 STEPS, SIZE = 10, 3
 
@@ -67,3 +70,35 @@ def test_asynchronous_updates_reach_master_weights():
 def test_moments_that_are_zero_like_the_weights_are_no_copies():
     weight, state = train(mt.LocalSGD(every=4), torch.optim.Adam, initial=0.0)[0]
     assert weight.all() and not state["exp_avg"].any() and not state["exp_avg_sq"].any()
+
+
+class OwnAdam(torch.optim.Adam):
+    """It could keep anything under torch's keys."""
+
+
+@pytest.mark.parametrize(("kind", "searches"), [(torch.optim.Adam, 0), (OwnAdam, 2)])
+def test_moments_are_not_compared_in_every_round(kind, searches):
+    """Rank 0 has no gradient, so its moments stay zero, as a copy may begin."""
+    compared, rounds_to = [], master_weights._rounds_to
+
+    def record(value, param):
+        compared.append(bool(value.any()))
+        return rounds_to(value, param)
+
+    with mock.patch.object(master_weights, "_rounds_to", record):
+        train(mt.LocalSGD(every=2), kind, initial=100.0)
+    assert sum(compared) == searches * 2 * (SIZE - 1)  # two moments on each other rank
+
+
+def test_a_copy_that_a_hook_adds_to_torchs_optimizer_is_averaged():
+    def with_copy(params, lr):
+        def copy(optimizer, *_):
+            for param in optimizer.param_groups[0]["params"]:
+                optimizer.state[param]["copy"] = param.detach().clone()
+
+        optimizer = torch.optim.SGD(params, lr)
+        optimizer.register_step_post_hook(copy)
+        return optimizer
+
+    for weight, state in train(mt.LocalSGD(every=4), with_copy):
+        assert weight.equal(state["copy"])
