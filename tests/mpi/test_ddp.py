@@ -9,10 +9,12 @@ import io
 import math
 import pickle
 import time
+import warnings
 import weakref
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
@@ -28,6 +30,7 @@ from mpitrain import compressors
 from mpitrain.comm.process_group import ProcessGroupComm, comm_of
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.gradients import arena
+from mpitrain.optim.hooks import registered
 
 SHARE = 0.05  # of top-k: less than a dense all-reduce on up to 20 ranks
 CLOSE = {"rtol": 0, "atol": 1e-6}  # top-k sends float32, and everything else is float64
@@ -235,6 +238,19 @@ def test_an_overflow_on_one_rank_leaves_the_residuals_untouched(group, with_opti
     mt.register_compression(model, mt.TopK(SHARE), scaler=scaler, **optional)
     scaled_training(model, optimizer, scaler, range(6), overflow=2)
     torch.testing.assert_close(values(model), Reference(SHARE).train([0, 1, 3, 4, 5]), **CLOSE)
+
+
+@pytest.mark.parametrize(("overflow", "checks"), [(0, 2), (4, 3), (None, 2)])
+def test_local_steps_look_for_an_overflow_only_at_first_and_after_a_skip(gloo, overflow, checks):
+    model, optimizer = make(gloo)
+    mt.register_synchronizer(model, optimizer, mt.LocalSGD(every=100))
+    spy = mock.patch.object(registered, "_all_finite", wraps=registered._all_finite)
+    with spy as all_finite, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        scaled_training(model, optimizer, torch.amp.GradScaler("cpu"), range(6), overflow)
+    overflows = overflow is not None and dist.get_rank() == 1
+    assert any("pass scaler=scaler" in str(each.message) for each in caught) == overflows
+    assert all_finite.call_count == (checks if overflows else 2)
 
 
 def test_a_scaler_that_was_not_passed_is_named_at_its_first_overflow(group):

@@ -198,9 +198,10 @@ class DDPState(RegisteredMethod):
         self._ddp = weakref.ref(ddp)
         reducer.strategy, reducer.finish = self._strategy, self._end_backward
         self._attach(ddp.module, reducer)
-        if self._strategy.keeps_state:
+        takes_local_steps = isinstance(self._strategy.rounds, LocalRounds)
+        if self._strategy.keeps_state or takes_local_steps and scaler is None:
             self._hook_gradients()
-        if isinstance(self._strategy.rounds, LocalRounds):
+        if takes_local_steps:
             self._owns_buffers = ddp.broadcast_buffers
             ddp.broadcast_buffers = False  # or ranks would wait for each other in every forward
 

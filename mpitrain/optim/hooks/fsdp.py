@@ -126,6 +126,10 @@ class FSDPState(RegisteredMethod):
         finite = torch.tensor([float(super()._finite_on_all_ranks(gradients))], device="cpu")
         return bool(self._shard_comm.minimum(finite))
 
+    def _worth_keeping(self, gradients: list[Tensor]) -> list[Tensor]:
+        """Keep no more memory than that of the first layer, to which an overflow spreads."""
+        return gradients[:1]
+
     def _open(self) -> Strategy:
         reshard(self._model)  # or the next forward would use parameters that were gathered before
         self._follow_shards()

@@ -45,6 +45,9 @@ from mpitrain.utils.user_code import warn
 
 _states: weakref.WeakSet[RegisteredMethod] = weakref.WeakSet()  # those with step hooks
 UNMATCHED_STEPS = 100  # of one optimizer while another rests; a GAN's critic takes fewer
+# Local backward passes that are checked at once for overflow. A GradScaler begins too high, and DDP
+# replaces its buckets after them, so that keeping those for a later check would cost memory.
+EARLY_CHECKS = 2
 Parameters = dict[str, torch.nn.Parameter]
 
 
@@ -90,6 +93,9 @@ class RegisteredMethod:
         self._frozen: dict[int, bool] = {}  # by id, in the last step of its own optimizer
         self._overflowed = False  # the last backward, so that a GradScaler skips the step
         self._scaler = scaler
+        self._unchecked: list[torch.Tensor] = []  # of the last backward; see `_check_skipped`
+        self._checks_skipped = scaler is None
+        self._early_checks = EARLY_CHECKS if scaler is None else 0  # that remain
         self._sample: Sample | None = None  # from the end of the last round of local steps
         self._stepping = self._warned = self._awaits_step = self._owns_buffers = False
 
@@ -172,9 +178,27 @@ class RegisteredMethod:
             self._awaits_step = False
             if self._discarded is not None:
                 self._discarded.roll_back()
-            elif all_cleared(self._params):
+            elif self._sees_skipped_step():
                 self._reducer.accumulating = False
                 self._strategy.zero_grad()
+                self._check_skipped()
+            self._unchecked = []
+
+    def _sees_skipped_step(self) -> bool:
+        strategy = self._strategy
+        if strategy.rounds.local and not strategy.carryover.pending:
+            # Only a warning depends on it, and to find zeros the host would wait for the GPU.
+            return all(param.grad is None for param in self._params)
+        return all_cleared(self._params)
+
+    def _check_skipped(self) -> None:
+        """Warn if a local step was skipped for an overflow, as by a GradScaler that we lack.
+
+        It looks only once, because some programs discard a backward in every step.
+        """
+        if self._unchecked:
+            self._checks_skipped = False
+            self._check_without_scaler(self._unchecked)
 
     def _end_backward(self, gradients: list[torch.Tensor]) -> None:
         strategy = self._strategy
@@ -212,13 +236,27 @@ class RegisteredMethod:
 
     def _agree_on_overflow(self, gradients: list[torch.Tensor]) -> bool:
         """Make all ranks skip a local step if one does, so that their rounds end together."""
-        finite = _all_finite(gradients)
         if self._scaler is not None and self._scaler.is_enabled():
-            overflow = torch.tensor([float(not finite)], device="cpu")
+            overflow = torch.tensor([float(not _all_finite(gradients))], device="cpu")
             finite = not self.comm.all_reduce(overflow, "max").item()
             for gradient in () if finite else gradients:
                 gradient.fill_(nan)
-        elif not finite:
+            return finite
+        if self._early_checks:
+            self._early_checks -= 1
+            return self._check_without_scaler(gradients)
+        if self._strategy.carryover.pending:  # an overflow must not use up these residuals
+            return self._check_without_scaler(gradients)
+        if self._checks_skipped:
+            self._unchecked = self._worth_keeping(gradients)
+        return True
+
+    def _worth_keeping(self, gradients: list[torch.Tensor]) -> list[torch.Tensor]:
+        return gradients  # DDP's buckets, which stay as they are until the next backward
+
+    def _check_without_scaler(self, gradients: list[torch.Tensor]) -> bool:
+        finite = _all_finite(gradients)
+        if not finite:
             self._warn_without_scaler("a rank that skips a step misses the end of the round")
         return finite
 
@@ -311,6 +349,7 @@ class RegisteredMethod:
         strategy = self._strategy
         self._stepped.clear()
         self._reducer.accumulating = self._awaits_step = False
+        self._unchecked = []
         if self._owns_buffers and not strategy.rounds.local:
             strategy.buffers.synchronize()
         strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
