@@ -5,6 +5,11 @@ the same on all ranks, so collectives match without negotiation, and one bucket'
 overlaps the next bucket's first. The computation between phases runs on the training thread,
 whenever it launches another bucket, polls or waits.
 
+A thread may complete them during a local step. On a GPU it needs a stream of its own: on the
+program's, a later phase would queue behind the whole step, which the host has launched already.
+All computation of such a pipeline runs on that stream, also that before the thread starts. Its
+temporary tensors then belong to the stream, and the thread may free them while kernels are pending.
+
 The host runs ahead of a GPU, and sees no phase complete there during backward. Over NCCL,
 `run_whole` therefore enqueues all phases at once, and only the stream waits between them.
 
@@ -14,7 +19,7 @@ An exchange among subgroups of the ranks yields each `CommPhase` with a channel 
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple
@@ -25,6 +30,7 @@ from mpitrain import trace
 from mpitrain.compressors.protocol import Request
 from mpitrain.compressors.stats import Meter, Route
 from mpitrain.utils import gpu_threads
+from mpitrain.utils.gpu_streams import side_stream_if_any
 from mpitrain.utils.protocols import Channel, wait_for_transfer
 
 
@@ -143,6 +149,7 @@ class Pipeline:
         self._single_queue = single_queue
         self._in_flight: list[ExchangeWork] = []
         self._background = background
+        self._stream = side_stream_if_any() if background else None
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None  # of that thread
 
@@ -156,12 +163,16 @@ class Pipeline:
 
         def run() -> None:
             try:
+                if self._stream is not None:
+                    self._stream.make_current()
                 with torch.inference_mode(inference), torch.no_grad():
                     self.wait_all()
             except Exception as error:
                 self._error = error
 
         if self._background and self._in_flight:
+            if self._stream is not None:
+                self._stream.wait_for_current()
             target = gpu_threads.inherit(run)
             self._thread = threading.Thread(target=target, name="mpitrain exchange")
             self._thread.start()
@@ -171,6 +182,8 @@ class Pipeline:
             with trace.span("wait"):
                 self._thread.join()
             self._thread = None
+            if self._stream is not None:
+                self._stream.make_current_wait()
 
     def _join(self) -> None:
         self.wait_for_thread()
@@ -224,6 +237,10 @@ class Pipeline:
             self.finish(exchange, None, True)
 
     def _launch_next(self, exchange: ExchangeWork) -> None:
+        with self._stream.in_order() if self._stream else nullcontext():
+            self._run_to_next_phase(exchange)
+
+    def _run_to_next_phase(self, exchange: ExchangeWork) -> None:
         start = time.perf_counter()
         request = exchange.resume()
         self._meter.seconds += (time.perf_counter() - start) * exchange.metered
@@ -239,4 +256,4 @@ class Pipeline:
         exchange.within_node = request.within_node
         if request.blocking:
             exchange.work.wait(block=True)
-            self._launch_next(exchange)
+            self._run_to_next_phase(exchange)

@@ -4,8 +4,13 @@ Autograd calls a hook on the stream of its forward operation, so one bucket may 
 and read on different streams.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
 import torch
 
+from mpitrain.utils import gpu_threads
 from mpitrain.utils.gpu_threads import GPU_TYPES
 
 
@@ -52,6 +57,52 @@ class SharedStreams:
             if known != [current] and not _is_capturing(device):
                 pairs += [(current, other) for other in known if other != current]
         return pairs
+
+
+class SideStream:
+    """A stream for work that must not queue behind the program's."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._module = torch.get_device_module(device.type)
+        self._stream = self._module.Stream(device, priority=-1)  # the link waits for its kernels
+
+    def make_current(self) -> None:
+        torch.accelerator.set_stream(self._stream)
+
+    def wait_for_current(self) -> None:
+        self._stream.wait_stream(self._current())
+
+    def make_current_wait(self) -> None:
+        self._current().wait_stream(self._stream)
+
+    @contextmanager
+    def in_order(self) -> Iterator[None]:
+        """Run a block on it, after the current stream's earlier work and before its later work."""
+        current = self._current()
+        if current == self._stream:
+            yield
+            return
+        self.wait_for_current()
+        self.make_current()
+        try:
+            yield
+        finally:
+            torch.accelerator.set_stream(current)
+            self.make_current_wait()
+
+    def _current(self) -> Any:
+        return self._module.current_stream(self._stream.device)
+
+
+def side_stream_if_any() -> SideStream | None:
+    """Return a new stream on the current GPU, or None if the program does not use that GPU."""
+    kind = gpu_threads.gpu_type(initialized=True)
+    if kind is None:
+        return None
+    module = torch.get_device_module(kind)
+    device = module.current_stream().device
+    # GPU 0 is also current in a program that has chosen none. A stream would take memory there.
+    return SideStream(device) if device.index or module.memory_reserved(device) else None
 
 
 class HostCopy:

@@ -4,6 +4,7 @@ None of them delays a stream: the simulated GPU does. Products and sums of these
 """
 
 import contextlib
+import ctypes
 import threading
 from unittest import mock
 
@@ -17,6 +18,7 @@ from torch.testing import assert_close
 
 import mpitrain as mt
 import mpitrain.horovod as hvd
+from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.horovod.overlap import Overlap
 
 pytestmark = [
@@ -26,6 +28,7 @@ pytestmark = [
 ]
 needs_group = pytest.mark.usefixtures("group")
 STEPS, WIDTH, TOWERS = 6, 32, 4
+SECONDS = 30  # for an exchange on a busy machine
 
 
 class Towers(torch.nn.Module):
@@ -98,6 +101,7 @@ def side_stream(where):
         ("new_streams", {"schedule": "dear"}),
         ("irregular accumulate", {"schedule": "dear", "shard_state": False}),
         ("", {"synchronizer": mt.LocalSGD(every=2, start=4), "schedule": "wait_free"}),
+        ("", {"synchronizer": mt.OneBitDiLoCo(every=2, overlap=True)}),
     ],
     ids=str,
 )
@@ -141,6 +145,37 @@ def test_the_ddp_hook_may_be_called_on_several_streams(comm, device):
             return train(comm, model, sgd(model))
 
     assert_close(run(device.where), run("cpu"))
+
+
+@pytest.mark.parametrize("device", ["through_host_memory"], indirect=True)
+def test_both_phases_of_an_overlapped_exchange_pass_a_busy_stream(comm, device, counters):
+    """The program's stream stands still, as if within a step, while the thread works."""
+
+    def run(where):
+        model, method = Towers(where), mt.OneBitDiLoCo(every=1, overlap=True)
+        with mt.DistributedOptimizer(sgd(model), model, synchronizer=method) as optimizer:
+            return train(comm, model, optimizer)
+
+    def held_up(pipeline):
+        gate, stream = threading.Event(), torch.cuda.current_stream()
+        hold = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: gate.wait(2 * SECONDS))
+        start = threading.Thread.start
+
+        def hold_then_start(thread):
+            counters.cudaLaunchHostFunc(ctypes.c_void_p(stream.cuda_stream), hold, None)
+            start(thread)
+            thread.join(SECONDS)
+            ended.append(not thread.is_alive())
+
+        with mock.patch.object(threading.Thread, "start", hold_then_start):
+            in_background(pipeline)
+        gate.set()
+        stream.synchronize()
+
+    ended, in_background, expected = [], Pipeline.continue_in_background, run("cpu")
+    with mock.patch.object(Pipeline, "continue_in_background", held_up):
+        assert_close(run(device.where), expected)
+    assert ended == [True] * STEPS
 
 
 def test_horovod_overlaps_a_model_with_several_streams(comm, device):
