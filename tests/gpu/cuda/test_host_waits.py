@@ -4,7 +4,11 @@ A wait is a call of the driver that synchronizes, or a wait of mpitrain for a co
 the GPU's progress. It counts even if the GPU happens to be done already.
 """
 
+from contextlib import nullcontext
+
+import counted_steps
 import pytest
+import torch
 from device_training import KINDS, batch, model
 
 import mpitrain as mt
@@ -13,9 +17,8 @@ from mpitrain.executors.engine.lane import Work
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.each_transport]
 
 
-def count_waits(comm, device, counters, monkeypatch, **options):
-    """Return the waits of the fourth step of a loop with clipping, and the number of buckets."""
-    net, x = model(device, width=64), device.on(batch(0, comm.rank)[0])
+def counter_of_waits(comm, counters, monkeypatch):
+    """Return a function that returns the waits so far."""
     awaited, wait = set(), Work.wait
 
     def counted(work, timeout=None, block=False):
@@ -27,15 +30,23 @@ def count_waits(comm, device, counters, monkeypatch, **options):
         wait(work, timeout, block)
 
     monkeypatch.setattr(Work, "wait", counted)
-    plain, totals = KINDS["adamw"](net.parameters()), []
+    return lambda: len(awaited) + counters.stand_in_host_waits()
+
+
+def count_waits(comm, device, counters, monkeypatch, **options):
+    """Return the waits of the fourth step of a loop with clipping, and the number of buckets."""
+    net, x = model(device, width=64), device.on(batch(0, comm.rank)[0])
+    waits = counter_of_waits(comm, counters, monkeypatch)
+    plain = KINDS["adamw"](net.parameters())
     with mt.DistributedOptimizer(plain, net, bucket_bytes=4096, **options) as optimizer:
         for _ in range(4):
+            torch.cuda.synchronize()  # the replica check then finds its values on the host
+            before = waits()
             optimizer.zero_grad()
             net(x).square().mean().backward()
             optimizer.clip_grad_norm_(1.0)
             optimizer.step()
-            totals.append(len(awaited) + counters.stand_in_host_waits())
-        return totals[-1] - totals[-2], optimizer.layout["buckets"]
+        return waits() - before, optimizer.layout["buckets"]
 
 
 def test_only_with_nccl_the_host_waits_for_no_bucket(comm, device, counters, monkeypatch):
@@ -52,3 +63,23 @@ def test_only_with_nccl_the_host_waits_for_no_bucket(comm, device, counters, mon
 )
 def test_with_nccl_a_step_never_waits_for_the_gpu(comm, device, counters, monkeypatch, options):
     assert count_waits(comm, device, counters, monkeypatch, **options)[0] == 0
+
+
+@pytest.mark.parametrize("device", ["by_nccl"], indirect=True)
+@pytest.mark.parametrize("overlap", [False, True])
+def test_with_nccl_a_round_never_waits_for_the_gpu(comm, device, counters, monkeypatch, overlap):
+    net, method = counted_steps.with_batch_norm(device.where), mt.OneBitDiLoCo(2, overlap)
+    waits, plain = counter_of_waits(comm, counters, monkeypatch), KINDS["sgd"](net.parameters())
+    with mt.DistributedOptimizer(plain, net, synchronizer=method) as optimizer:
+        assert counted_steps.count(net, optimizer, comm.rank, waits) == 0
+
+
+@pytest.mark.parametrize("device", ["by_nccl"], indirect=True)
+def test_a_late_replica_check_still_warns(comm, device):
+    net, x = model(device), device.on(batch(0, comm.rank)[0])
+    with mt.DistributedOptimizer(KINDS["sgd"](net.parameters()), net) as optimizer:
+        with pytest.warns(match="different models") if comm.rank < 2 else nullcontext():
+            for _ in range(5):
+                net(x).mean().backward()
+                optimizer.step()
+                net[0].bias.detach().add_(comm.rank)

@@ -18,6 +18,8 @@ LAUNCHES = {  # by number of ranks
         "a_second_communicator_waits_for_the_first",
         "all_phases_overlap_backward",
         "the_hooks_future_makes_another_stream_wait",
+        "steps_and_rounds_do_not_wait_for_the_gpu",
+        "the_hook_reads_its_replica_check_late",
         "flags_use_nccl_if_gloo_cannot_connect",
         "auto_compresses_if_dense_steps_take_the_gpu_longer",
         "local_steps_take_sparse_gradients",
@@ -45,6 +47,7 @@ LAUNCHES = {  # by number of ranks
         "all_phases_overlap_backward",
         "shards_may_be_uneven_or_empty",
         "nodes_reduce_scatter_and_save_as_over_gloo",
+        "nodes_and_shards_do_not_wait_for_the_gpu",
         "unequal_nodes_of_a_subgroup_match_gloo",
     ],
 }

@@ -255,6 +255,47 @@ def should_stop_does_not_touch_the_gpu():
     assert (nccl_calls(), host_waits()) == before
 
 
+def count_waits(method, compressor=None, group=None, mesh=None):
+    sys.path.append(str(Path(__file__).parents[1] / "support"))
+    import counted_steps
+    from torch.distributed.fsdp import fully_shard
+
+    model = counted_steps.with_batch_norm("cuda")
+    if mesh:
+        fully_shard(model, mesh=mesh)
+    else:
+        model = DistributedDataParallel(model, process_group=group)
+        model.logger = mock.Mock()  # DDP's own waits for its timers in the first ten steps
+    optimizer = sgd(model)
+    state = mt.register_synchronizer(model, optimizer, method, compressor=compressor)
+    waits = counted_steps.count(model, optimizer, RANK, host_waits)
+    state.close()
+    return waits
+
+
+def steps_and_rounds_do_not_wait_for_the_gpu():
+    waits = count_waits("bsp", "int8"), count_waits(mt.OneBitDiLoCo(2))
+    assert waits == (0, 0), waits
+
+
+def nodes_and_shards_do_not_wait_for_the_gpu():
+    with mock.patch.dict(os.environ, GROUP_RANK=str(RANK // 2)):
+        comm_of(group := dist.new_group())
+    mesh = dist.init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
+    nodes = count_waits(mt.OneBitDiLoCo(2, overlap=True, between="nodes"), group=group)
+    shards = count_waits(mt.OneBitDiLoCo(2), mesh=mesh)
+    assert nodes == shards == 0, (nodes, shards)
+
+
+def the_hook_reads_its_replica_check_late():
+    model = DistributedDataParallel(Model().cuda())
+    state = mt.register_compression(model, "int8", optimizer=(optimizer := sgd(model)))
+    model.module.first.bias.detach().add_(RANK)
+    with pytest.warns(match="different models"):
+        run_steps(model, optimizer, [*DATA[:, RANK].cuda()] * 2)
+    state.close()
+
+
 def flags_use_nccl_if_gloo_cannot_connect():
     wrong = mock.patch.dict(os.environ, GLOO_SOCKET_IFNAME="missing0")
     with wrong, pytest.warns(match="GLOO_SOCKET_IFNAME") if RANK == 0 else nullcontext():
