@@ -46,13 +46,13 @@ class Buffers:
             self._in_flight.append((work, flat, buffers))
 
     @torch.no_grad()
-    def finish(self) -> None:
-        """Wait, and overwrite the buffers that no graph needs."""
+    def finish(self, all_buffers: bool = False) -> None:
+        """Wait, and overwrite the buffers that no graph needs, or else `all_buffers`."""
         for work, flat, buffers in self._in_flight:
             work.wait()
             pairs = flatten.split(flat, [buffer.data for buffer in buffers])
             for buffer, (data, value) in zip(buffers, pairs, strict=True):
-                if torch_compat.use_count(buffer) == 1:
+                if all_buffers or torch_compat.use_count(buffer) == 1:
                     data.copy_(value)
                 elif not torch.equal(data, value):
                     self._deferred.append((data, data.clone(), value))
@@ -68,8 +68,7 @@ class Buffers:
     def synchronize(self) -> None:
         """Make all buffers equal now, also those that a graph needs. Collective."""
         self.start()
-        self.finish()
-        self.update()
+        self.finish(all_buffers=True)  # to compare values, the host would wait for a GPU
 
     def tensors(self) -> list[torch.Tensor]:
         return [shard_of(buffer) for buffer in self._unique()]

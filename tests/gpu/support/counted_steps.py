@@ -10,7 +10,9 @@ STEPS = 10  # in rounds of two, they include two replica checks, and that for eq
 def with_batch_norm(device):
     net = model(width=64)
     net.insert(1, torch.nn.BatchNorm1d(64))
-    return net.to(device)
+    net.to(device)
+    net.means = net[1].running_mean[:2]  # a view looks like a graph that needs the buffer
+    return net
 
 
 def count(net, optimizer, rank, waits):
