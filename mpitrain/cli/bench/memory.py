@@ -10,13 +10,19 @@ import re
 import shlex
 import shutil
 import tempfile
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 import mpitrain
+from mpitrain import backend, config
 from mpitrain.cli.bench import peers
+from mpitrain.cli.bench.memory_models import MODELS
 from mpitrain.cli.bench.provenance import provenance
 from mpitrain.cli.common import method_spec
 from mpitrain.cli.common.args import Parser, add_options
@@ -26,19 +32,24 @@ from mpitrain.gradients.schedule import TABLE as SCHEDULES
 from mpitrain.optim.updates import heap
 
 ALONE, DDP = "alone", "ddp"
+UNDER_DDP = "ddp+"
 METHODS = "alone,ddp,dense,local_sgd(every=2),diloco(every=2),asp"
 M_MMAP_THRESHOLD = -3  # of mallopt(3)
 RESET_PEAK = Path("/proc/self/clear_refs")
 DESCRIPTION = """Measure the peak resident memory of a rank without its imports, as a multiple of
-the model: float32 linear layers on the CPU, trained with AdamW. Parameters, gradients and moments
-make 4. The columns are a new run, its save, and a run that resumes from it, on the largest rank.
-Freed tensors return to the system at once, so gaps in the heap are not counted."""
+the model: by default float32 linear layers on the CPU, trained with AdamW. Parameters, gradients
+and moments make 4. The columns are a new run, its save, and a run that resumes from it, on the
+largest rank. Freed tensors return to the system at once, so gaps in the heap are not counted."""
 OPTIONS = {
     "--methods LIST": "alone (no communication), ddp (over gloo), a schedule, or a method such as "
-    "dense or diloco(every=2)+int8",
+    "dense or diloco(every=2)+int8; ddp+METHOD registers a method with DDP over mpitrain",
+    "--model NAME": "linear, or llama: Llama's shapes with fused AdamW, by default 8 layers of "
+    "width 512 for 8 steps",
     "--layers N": "layers of the model",
     "--width N": "width of the model",
     "--steps N": "steps of each run",
+    "--evaluate": "end the steps with an evaluation in averaged_model() instead of synchronize(), "
+    "and show its peak",
     "--directory PATH": "where to keep a checkpoint meanwhile; all ranks must see it",
     "--no-resume": "measure only the new run",
 }
@@ -46,8 +57,10 @@ OPTIONS = {
 
 def check(argv: list[str]) -> argparse.Namespace:
     parser = Parser(prog="mpitrain bench memory", description=DESCRIPTION)
-    sizes = {"layers": 30, "width": 1000, "steps": 6}
-    add_options(parser, OPTIONS, methods=METHODS, directory=".", no_resume=False, **sizes)
+    defaults = {"model": "linear", "directory": ".", "evaluate": False, "no_resume": False}
+    add_options(parser, OPTIONS, methods=METHODS, **defaults, **MODELS["linear"].sizes)
+    sizes = MODELS[config.check_choice("--model", parser.parse(argv[1:]).model, MODELS)].sizes
+    parser.set_defaults(**sizes)
     args = parser.parse(argv[1:])
     check_options(args, sizes)
     if not (os.path.isdir(args.directory) and os.access(args.directory, os.W_OK) or args.no_resume):
@@ -74,6 +87,8 @@ def prepare_process() -> None:
 def _options(method: str) -> dict[str, Any]:
     if method in (ALONE, DDP):
         return {}
+    if method.startswith(UNDER_DDP):
+        return method_spec.options(method.removeprefix(UNDER_DDP))
     return {"schedule": method} if method in SCHEDULES else method_spec.options(method)
 
 
@@ -83,22 +98,38 @@ def main(argv: list[str]) -> int:
     comm = mpitrain.init()
     measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
     prepare_process()
-    if DDP in args.methods:
-        peers.gloo_group(comm)
+    _start_process_groups(args, comm)
     small = argparse.Namespace(**{**vars(args), "layers": 1, "width": 64})
     measure(ALONE, small, PeakMeter(comm, 1))  # loads the code that is imported late
-    meter = PeakMeter(comm, 4 * args.layers * args.width * (args.width + 1))
+    with torch.device("meta"):
+        outline = MODELS[args.model].build(args.layers, args.width)
+    meter = PeakMeter(comm, sum(param.nbytes for param in outline.parameters()))
+    columns = ["new", *["evaluate"] * args.evaluate, "save", "resumed"]
     width = max(map(len, ["peak memory in models", *args.methods]))
     if comm.rank == 0:
         print(f"{measured['when']}: {measured['how']}\non {measured['where']}")
         print(f"the model takes {meter.model_nbytes / 1e6:.0f} MB")
-        print(f"{'peak memory in models':<{width}}      new     save  resumed", flush=True)
+        headings = "".join(f"{column:>9}" for column in columns)
+        print(f"{'peak memory in models':<{width}}{headings}", flush=True)
     for method in args.methods:
         peaks = measure(method, args, meter)
         if comm.rank == 0:
             print(f"{method:<{width}}" + "".join(f"{peak:9.2f}" for peak in peaks), flush=True)
     peers.end(comm)
     return 0
+
+
+def _start_process_groups(args: argparse.Namespace, comm: Any) -> None:
+    """Start those that the methods need. `args.gloo` is plain DDP's, or None for the default."""
+    args.gloo = None
+    if any(method.startswith(UNDER_DDP) for method in args.methods):
+        if not hasattr(dist.Backend, "MPITRAIN"):
+            backend.register()
+        dist.init_process_group("mpitrain")  # only as the default group does it have MPI's nodes
+        if DDP in args.methods:
+            args.gloo = dist.new_group(backend="gloo")
+    elif DDP in args.methods:
+        peers.gloo_group(comm)
 
 
 class PeakMeter:
@@ -144,30 +175,52 @@ def measure(method: str, args: argparse.Namespace, meter: PeakMeter) -> list[flo
 
 
 def run(method: str, args: argparse.Namespace, meter: PeakMeter, checkpoints: Any) -> list[float]:
-    """Resume if possible, train, and else save; return the peaks of training and of the save."""
+    """Resume if possible, train, and else save; return the peaks of training and of the save.
+
+    With --evaluate, the peak of a new run's evaluation is between them.
+    """
     meter.reset()
-    torch.manual_seed(0)
-    layers = (torch.nn.Linear(args.width, args.width) for _ in range(args.layers))
-    model: torch.nn.Module = torch.nn.Sequential(*layers)
-    make_optimizer = method_spec.optimizer_class(method, torch.optim.AdamW)
-    optimizer: Any = make_optimizer(model.parameters(), lr=1e-5)
-    wrapped = method not in (ALONE, DDP)
-    if wrapped:
-        optimizer = mpitrain.DistributedOptimizer(optimizer, model, **args.methods[method])
-    elif method == DDP:
-        model = torch.nn.parallel.DistributedDataParallel(model)
-    resumed = checkpoints is not None and checkpoints.load(model=model, optimizer=optimizer)
+    parts, wrapper = _build(method, args, meter.comm)
+    model, optimizer = parts["model"], parts["optimizer"]
+    resumed = checkpoints is not None and checkpoints.load(**parts)
     data = torch.Generator().manual_seed(meter.comm.rank if method != ALONE else 0)
+    loss = partial(MODELS[args.model].loss, model, args.width, data)
     for _ in range(args.steps):
         optimizer.zero_grad()
-        model(torch.randn(2, args.width, generator=data)).square().mean().backward()
+        loss().backward()
         optimizer.step()
-    if wrapped:
-        optimizer.synchronize()
+    if wrapper is not None and not args.evaluate:
+        wrapper.synchronize()
     peaks = [meter.read()]
-    if checkpoints is not None and not resumed:
-        checkpoints.save(args.steps, model=model, optimizer=optimizer)
+    if args.evaluate and not resumed:
+        with nullcontext() if wrapper is None else wrapper.averaged_model(), torch.no_grad():
+            loss()
         peaks.append(meter.read())
-    if wrapped:
-        optimizer.close()
+    if checkpoints is not None and not resumed:
+        checkpoints.save(args.steps, **parts)
+        peaks.append(meter.read())
+    if wrapper is not None:
+        wrapper.close()
     return peaks
+
+
+def _build(method: str, args: argparse.Namespace, comm: Any) -> tuple[dict[str, Any], Any]:
+    """Return the arguments of a save, and the DistributedOptimizer or registered method if any."""
+    torch.manual_seed(0)
+    workload, options = MODELS[args.model], args.methods.get(method, {})
+    model = workload.build(args.layers, args.width)
+    make_optimizer = method_spec.optimizer_class(method, workload.optimizer)
+    optimizer = make_optimizer(model.parameters(), lr=1e-5)
+    if method == ALONE:
+        return {"model": model, "optimizer": optimizer}, None
+    if method == DDP:
+        model = DistributedDataParallel(model, process_group=args.gloo)
+        return {"model": model, "optimizer": optimizer}, None
+    if method.startswith(UNDER_DDP):
+        model = DistributedDataParallel(model)
+        hook = mpitrain.register_synchronizer(
+            model, optimizer, **{"synchronizer": "bsp", **options}
+        )
+        return {"model": model, "optimizer": optimizer, "state": {"method": hook}}, hook
+    wrapper = mpitrain.DistributedOptimizer(optimizer, model, **options)
+    return {"model": model, "optimizer": wrapper}, wrapper

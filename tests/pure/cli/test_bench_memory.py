@@ -10,6 +10,8 @@ from mpitrain.errors import UsageError
     "options, message",
     [
         (["--methods", "dilocco"], "diloco"),
+        (["--methods", "ddp+dilocco"], "'dilocco'.*diloco"),
+        (["--model", "lama"], "llama"),
         (["--steps", "0"], "--steps 0: give at least 1"),
         (["--directory", "missing"], "'missing': give a directory"),
     ],
