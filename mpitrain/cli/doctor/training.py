@@ -25,11 +25,14 @@ HANGS = "hangs: no result after {} s (--check-timeout)"
 TCP_PROVIDERS = "tcp", "sockets", "net"  # of libfabric
 METHODS = "dense", "int8", "local steps"
 GROUP_LOOPS = "ddp", "fsdp2", "lightning", "transformers"
+RECIPE = training_trial.RECIPE
 CHECKS = (
     "init",
     *(f"own loop, {method}" for method in METHODS),
+    f"own loop, {RECIPE}",
     "process group",
-    *(f"{loop}, {method}" for loop in GROUP_LOOPS for method in METHODS),
+    *(f"ddp, {method}" for method in (*METHODS, RECIPE)),
+    *(f"{loop}, {method}" for loop in GROUP_LOOPS[1:] for method in METHODS),
     *("step time", "triton", "device memory"),
 )
 # The prefixes of the checks that would fail in the same way as these.

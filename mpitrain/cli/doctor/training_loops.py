@@ -152,7 +152,7 @@ def dataset(comm: Any) -> Any:
     return [batch_of(comm.rank)] * (LAST_STEP * comm.size)
 
 
-LOOPS: dict[str, Callable[[Stage, TrialModel], None]] = {
+LOOPS: dict[str, Callable[[Stage, Any], None]] = {
     "own loop": own_loop,
     "ddp": partial(hook_loop, nn.parallel.DistributedDataParallel),
     "fsdp2": partial(hook_loop, shard),
@@ -188,6 +188,12 @@ def reference(size: int, shards: int, period: int, steps: int) -> list[Tensor]:
     return [param.detach() for param in models[0].parameters()]
 
 
+def first_differing_rank(comm: Any, weights: list[Tensor]) -> int | None:
+    """Return the first rank whose CPU tensors are not rank 0's. Collective."""
+    digests = comm.all_gather_object([zlib.crc32(x.numpy().tobytes()) for x in weights])
+    return next((rank for rank, digest in enumerate(digests) if digest != digests[0]), None)
+
+
 def check(comm: Any, loop: str, method: str, folder: Path) -> tuple[str, str]:
     """Train, save, and resume in a model of another seed; return verdict and reason. Collective."""
     if missing := [name for name in PACKAGES.get(loop, []) if not find_spec(name)]:
@@ -205,9 +211,8 @@ def check(comm: Any, loop: str, method: str, folder: Path) -> tuple[str, str]:
         LOOPS[loop](Stage(comm, METHODS[method], folder, steps), model)
         weights = [param.detach() for param in model.parameters()]
         weights = [(x.full_tensor() if isinstance(x, DTensor) else x).cpu() for x in weights]
-        digests = comm.all_gather_object([zlib.crc32(x.numpy().tobytes()) for x in weights])
-        if differing := [rank for rank, digest in enumerate(digests) if digest != digests[0]]:
-            return "FAIL", f"{fault}: the weights of ranks 0 and {differing[0]} differ"
+        if rank := first_differing_rank(comm, weights):
+            return "FAIL", f"{fault}: the weights of ranks 0 and {rank} differ"
         triples = zip(weights, reference(comm.size, shards, period, steps), initial, strict=True)
         errors = [float(x.dist(expected) / expected.dist(start)) for x, expected, start in triples]
         errors = comm.broadcast_object(errors)  # so that all ranks return together

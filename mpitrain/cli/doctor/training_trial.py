@@ -23,8 +23,9 @@ from mpitrain.runtime import launch
 from mpitrain.utils import filesystem
 
 Result = tuple[str, str]  # the verdict and its reason; only rank 0's counts
-BENCH = "step --model gpt_small --schedule wait_free --bucket-bytes 4M --methods int8"
-ROUNDS = 7
+RECIPE = "one_bit_diloco"
+BENCH = f"step --model gpt_small --schedule wait_free --bucket-bytes 4M --methods int8,{RECIPE}"
+ROUNDS = 8  # of one step each, so they hold two whole rounds of RECIPE
 
 
 def check_init(comm: Any) -> Result:
@@ -60,29 +61,40 @@ def check_step_time(comm: Any) -> Result:
         peers.end(comm)  # the benchmark makes gloo the default group
         backend, options = "gloo", "--peers ddp:4M"
     _, _, *timed = ways.made(step.check(f"{BENCH} {options}".split()), comm)
-    dense, int8, peer = step.measured(comm, timed, ROUNDS, 1).values()
+    timed[2].step()  # with this one, the warm-up of RECIPE includes a round
+    dense, int8, recipe, peer = step.measured(comm, timed, ROUNDS, 1).values()
     found = f"DDP over {backend} {1e3 * median(peer):.1f} ms"
     for name, seconds in ("own loop", dense), ("with int8", int8):
         low, high = quartiles(factors := ratios(seconds, peer))
         found += f"; {name} {median(factors):.2f} x that (quartiles {low:.2f} to {high:.2f})"
-    return "PASS", found
+    # A median would leave out the steps that end a round.
+    return "PASS", f"{found}; with {RECIPE} {sum(recipe) / sum(peer):.2f} x that (mean)"
 
 
 def check_triton(comm: Any) -> Result:
     from mpitrain.compressors import fused
 
-    by_rank = comm.all_gather_object(list(fused._usable.values()))
+    own = [(_name_of(kernels), usable) for (kernels, *_), usable in fused._usable.items()]
+    by_rank = comm.all_gather_object(own)
     if comm.device.type != fused.DEVICE_TYPE:
         return "SKIP", "not used: no NVIDIA or AMD GPU"
     if not config.environment().triton:
         return "SKIP", "not used: MPITRAIN_TRITON=0"
     if not find_spec("triton"):
         return "SKIP", "not used: triton is not installed"
-    if failed := [rank for rank, usable in enumerate(by_rank) if not all(usable)]:
-        return "FAIL", f"the kernels failed on rank {failed[0]}, so int8 used torch operations"
+    for rank, tried in enumerate(by_rank):
+        if failed := [name for name, usable in tried if not usable]:  # the first disables the rest
+            return "FAIL", f"the kernels of {failed[0]} failed on rank {rank}, so torch's were used"
     if not any(by_rank):
         return "SKIP", "not used: nothing was compressed in the last launch"
-    return "PASS", "int8 used the kernels, which matched torch bit for bit"
+    names = ", ".join(sorted({name for tried in by_rank for name, _ in tried}))
+    return "PASS", f"the kernels of {names} were used, and matched torch bit for bit"
+
+
+def _name_of(kernels: Any) -> str:
+    if kernels.dtype.is_floating_point:
+        return str(kernels.dtype).removeprefix("torch.")
+    return f"int{kernels.bits}"
 
 
 def check_memory(comm: Any) -> Result:
@@ -109,7 +121,7 @@ OTHER_CHECKS = {
 
 def run_check(name: str, folder: Path, seconds: int, gpus: int) -> Finding:
     """Run one of `training.CHECKS`. Collective."""
-    from mpitrain.cli.doctor import training_loops
+    from mpitrain.cli.doctor import one_bit, training_loops
 
     launch.load_mpi().COMM_WORLD.Barrier()  # all have imported torch, and the last finding is out
     comm = mpitrain.init(timeout=seconds / 2)  # its Timeout can name the missing rank
@@ -121,7 +133,10 @@ def run_check(name: str, folder: Path, seconds: int, gpus: int) -> Finding:
         loop, method = name.split(", ")
         if loop != "own loop":
             check_process_group(comm)
-        result = training_loops.check(comm, loop, method, folder / loop / method)
+        if method == RECIPE:
+            result = one_bit.check(comm, loop, folder / loop / method)
+        else:
+            result = training_loops.check(comm, loop, method, folder / loop / method)
     comm.barrier()  # or another rank's failure would be blamed on the next check
     return Finding(name, *result)
 

@@ -13,6 +13,7 @@ from mpitrain.cli.bench import step
 from mpitrain.cli.doctor import main, training, training_loops, training_trial
 from mpitrain.cli.doctor.facts import Facts
 from mpitrain.comm import threaded
+from mpitrain.compressors import Int1, Int8, fused
 from mpitrain.errors import Error, UsageError
 
 
@@ -85,7 +86,7 @@ def test_lightning_is_skipped_on_xpu(tmp_path):
 
 @pytest.mark.parametrize(
     ("crash", "skipped"),
-    [("init", 19), ("process group", 13), ("ddp, dense", 2), ("ddp, int8", 0), ("exit", 0)],
+    [("init", 21), ("process group", 14), ("ddp, dense", 3), ("ddp, int8", 0), ("exit", 0)],
 )
 def test_a_crash_skips_only_the_checks_that_depend_on_it(monkeypatch, tmp_path, crash, skipped):
     findings = run_checks(monkeypatch, two_nodes(directory=str(tmp_path)), crash)
@@ -102,13 +103,19 @@ def test_comparing_the_ranks_has_a_deadline(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("by_rank", "verdict"),
-    [([[True], [True]], "PASS"), ([[True], [True, False]], "FAIL"), ([[], []], "SKIP")],
+    ("usable", "expected"),
+    [
+        ([True, True], "PASS the kernels of int1, int8 were used"),
+        ([True, False], "FAIL the kernels of int1 failed on rank 1"),
+        ([], "SKIP"),
+    ],
 )
-def test_the_triton_kernels_must_work_on_every_rank(monkeypatch, by_rank, verdict):
+def test_the_triton_kernels_must_work_on_every_rank(monkeypatch, usable, expected):
+    keys = [(codec._kernels(), "cuda:0", torch.float32) for codec in (Int8(), Int1())]
+    monkeypatch.setattr(fused, "_usable", dict(zip(keys, usable, strict=False)))
     monkeypatch.setattr(training_trial, "find_spec", lambda name: True)
-    comm = SimpleNamespace(device=torch.device("cuda"), all_gather_object=lambda _: by_rank)
-    assert training_trial.check_triton(comm)[0] == verdict
+    comm = SimpleNamespace(device=torch.device("cuda"), all_gather_object=lambda own: [[], own])
+    assert " ".join(training_trial.check_triton(comm)).startswith(expected)
 
 
 @pytest.mark.parametrize(("size", "shards"), [(3, 1), (9, 1), (64, 4)])
