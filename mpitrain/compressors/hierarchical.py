@@ -39,6 +39,7 @@ from mpitrain.compressors.selection import max_phases
 from mpitrain.config import check_choice
 from mpitrain.utils.protocols import Channel, Comm
 
+DENSE_UNIT = 64  # elements; it keeps dense shards aligned
 Phases = Generator[CommPhase, Any, None]
 _cross_comms: WeakKeyDictionary[Comm, Comm | None] = WeakKeyDictionary()
 
@@ -67,6 +68,8 @@ class Hierarchy:
     # time: between local steps, and on a torch process group. With channels that have no common
     # order, such a wait in backward could deadlock with a batch norm.
     blocking: bool = False
+    # Whether the caller holds only its shard of the node's weighted mean: no steps 1 and 3.
+    divided: bool = False
 
     @cached_property
     def direct(self) -> "Hierarchy":
@@ -84,14 +87,25 @@ class Hierarchy:
         for bucket in sorted(layout.buckets, key=lambda bucket: -len(bucket.span)):
             if bucket.kind and has_feedback(bucket.kind) and node_split(bucket.kind[2]):
                 held = held_by_sharding.setdefault(bucket.kind[3:], Counter())
-                first = bucket.span.storage_offset()
-                starts = (slot.view.storage_offset() - first for slot in bucket.slots)
-                bounds = self._bounds(bucket.kind[2], len(bucket.span), starts)
-                counts = [hi - lo for lo, hi in pairwise(bounds) if lo < hi]
+                counts = [hi - lo for lo, hi in pairwise(self._bounds_of(bucket)) if lo < hi]
                 owners = sorted(range(self.shards), key=lambda rank: held[rank])[: len(counts)]
                 held.update(added := dict(zip(sorted(owners), counts, strict=True)))
                 ends = accumulate(added.get(rank, 0) for rank in range(self.local_size))
                 yield bucket, (0, *ends), self.local_rank
+
+    def shard_bounds(self, layout: Any) -> dict[Any, tuple[int, ...]]:
+        """Return the bounds of the shards of each bucket, also of those without residuals."""
+        bounds = {bucket: bounds for bucket, bounds, _ in self.assign_shards(layout)}
+        for bucket in (each for each in layout.buckets if each.slots and each not in bounds):
+            bounds[bucket] = self._bounds_of(bucket)
+        return bounds
+
+    def _bounds_of(self, bucket: Any) -> tuple[int, ...]:
+        count, first = len(bucket.span), bucket.span.storage_offset()
+        if bucket.kind[2] is None:
+            return _even_bounds(count, DENSE_UNIT, self.shards, self.local_size)
+        starts = (slot.view.storage_offset() - first for slot in bucket.slots)
+        return self._bounds(bucket.kind[2], count, starts)
 
     def exchange(
         self,
@@ -104,13 +118,20 @@ class Hierarchy:
         feedback: ErrorFeedback,
     ) -> Phases:
         """Average `values` over all ranks. `spans` and `bounds` are None without error feedback."""
+        steps = None
+        if self.divided:
+            if segments:
+                steps = self._between_nodes(compressor, values, spans, segments, ctx, feedback)
+            yield from self._route(steps)
+            return
         bounds = bounds or self._bounds(compressor, len(values), (s.begin for s in segments))
         lo, hi = bounds[self.local_rank], bounds[self.local_rank + 1]
         shard, own_segments = values[lo:hi], _clip(segments, lo, hi)
         scatter = partial(self.scatter_channel.reduce_scatter, values, "mean", bounds=bounds)
         sent = values.nbytes - shard.nbytes
         yield self._within_node(scatter, sent)._replace(blocking=self.blocking)
-        steps = None
+        if self.local_size * self.node_count != ctx.size:  # larger nodes count more in the mean
+            shard.mul_(self.local_size * self.node_count / ctx.size)
         if own_segments:
             ctx = ctx._replace(place=ctx.place + lo)
             steps = self._between_nodes(compressor, shard, spans, own_segments, ctx, feedback)
@@ -131,8 +152,6 @@ class Hierarchy:
         feedback: ErrorFeedback,
     ) -> ExchangeSteps:
         node_ctx = ctx._replace(rank=self.node, size=self.node_count)
-        if self.local_size * self.node_count != ctx.size:  # larger nodes count more in the mean
-            shard.mul_(self.local_size * self.node_count / ctx.size)
         if spans is None:
             return compressor.talk(compressor, shard, None, segments, node_ctx)
         # Another rank of the node may have the gradient. Only then does this wait for a GPU.
@@ -172,11 +191,7 @@ def open_hierarchy(
     open_channel: Callable[..., Channel],
 ) -> Hierarchy:
     """Open the channels for `compressors`. `node_comm` has the ranks of this node. Collective."""
-    shards = min(Counter(comm.nodes).values())
-    if comm not in _cross_comms:
-        color = comm.local_rank if comm.local_rank < shards else None
-        _cross_comms[comm] = comm.split(color, comm.node)
-    cross = _cross_comms[comm]
+    shards, cross = _shard_count(comm), cross_comm(comm)
     phases = range(max_phases(compressors, comm.node_count))
     return Hierarchy(
         *(cross.rank if cross else 0, comm.node_count, comm.local_rank, comm.local_size, shards),
@@ -185,6 +200,18 @@ def open_hierarchy(
         cross_channels=[cross and open_channel(f"messages {phase + 1}", cross) for phase in phases],
         blocking=getattr(comm, "single_queue", False),
     )
+
+
+def cross_comm(comm: Comm) -> Comm | None:
+    """Return the ranks with this rank's shard; None without one. The first call is collective."""
+    if comm not in _cross_comms:
+        color = comm.local_rank if comm.local_rank < _shard_count(comm) else None
+        _cross_comms[comm] = comm.split(color, comm.node)
+    return _cross_comms[comm]
+
+
+def _shard_count(comm: Comm) -> int:
+    return min(Counter(comm.nodes).values())
 
 
 @lru_cache(maxsize=1024)

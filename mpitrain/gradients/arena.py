@@ -122,13 +122,15 @@ class Slot:
 class Part:
     """What travels at once: a bucket's span, or a piece of it."""
 
-    __slots__ = ("bound", "bounds", "bucket", "flag_bytes", "index", "span", "what", "work")
+    __slots__ = ("bound", "bounds", "bucket", "flag_bytes", "index", "shift", "span", "what",
+                 "work")
 
     def __init__(self, index, bucket, span, what):
         self.index = index
         self.bucket = bucket
         self.span = span
         self.flag_bytes = 0     # at the end of the span, behind gradients
+        self.shift = 0          # of a shard: from its offset to that in the undivided arena
         self.what = what        # names it in errors and traces
         self.bounds = None      # of the ranks' chunks; None: not cut
         self.work = None

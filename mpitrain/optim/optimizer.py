@@ -12,7 +12,7 @@ wrapper keeps its identity, so that schedulers stay valid.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NoReturn, TypedDict
 from weakref import WeakValueDictionary
 
@@ -354,7 +354,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._coordinator is not None:
             self._check_not_in_join("close()")
             try:
-                self._coordinator.finish(average=True)
+                with self._keeping_pieces():  # they are dropped
+                    self._coordinator.finish(average=True)
             finally:
                 self._release()
 
@@ -560,6 +561,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if not inner:
                 extra["new"] = {}  # DCP neither stores nor overwrites an empty dict
         return state_dict
+
+    def _keeping_pieces(self) -> AbstractContextManager[None]:
+        """`Checkpoints` saves and loads within it; see `utils.pieces`."""
+        parts = self._coordinator
+        return parts.strategy.state.keeping_pieces() if parts else nullcontext()
 
     def _pin_buckets(self) -> None:
         """`Checkpoints` calls it before it stores the buckets. Collective."""

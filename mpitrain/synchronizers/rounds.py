@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from mpitrain.compressors.stats import Meter
     from mpitrain.gradients.buffers import Buffers
     from mpitrain.synchronizers.asynchronous.background import BackgroundThread
+    from mpitrain.synchronizers.divided.division import NodeDivision
     from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
     from mpitrain.synchronizers.transports.compressed import CompressedTransport
     from mpitrain.utils.protocols import Channel, Comm
@@ -48,6 +49,8 @@ class Tools(NamedTuple):
     # Writes what `averaged_model()` shows to `params`, and returns the bytes averaged; collective.
     average_model: Callable[[Sequence[torch.Tensor]], int] = lambda params: 0
     shardings: Sequence[int] = ()  # under FSDP2, by parameter index; see `sharding_ids`
+    # Lets a node's ranks divide the state of the rounds; None if they cannot. Collective, once.
+    divide_state: Callable[[], NodeDivision | None] = lambda: None
 
     @property
     def codecs(self) -> dict[int, Compressor]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, cast, overload
 
 import torch
@@ -216,6 +217,10 @@ class DDPState(RegisteredMethod):
         for param in self._params:
             node = get_gradient_edge(param).node  # DDP keeps it alive
             self._cleanup.callback(node.register_prehook(hook).remove)
+
+    def _keeping_pieces(self) -> AbstractContextManager[None]:
+        """`Checkpoints` saves and loads within it; see `utils.pieces`."""
+        return self._strategy.state.keeping_pieces()
 
     def _is_out_of_batches(self) -> bool:
         return torch_compat.is_out_of_batches(self._ddp())

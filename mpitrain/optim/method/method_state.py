@@ -5,7 +5,8 @@ parameter's. A save inside `averaged_model()` adds "replica"; see `model_average
 """
 
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from math import hypot
 from typing import Any
 
@@ -31,6 +32,8 @@ from mpitrain.optim.method.residual_carryover import (
     split_state,
 )
 from mpitrain.optim.options import DEFERRED, Options
+from mpitrain.synchronizers.divided.division import NodeDivision
+from mpitrain.synchronizers.divided.state import DividedState
 from mpitrain.synchronizers.local_steps import outer_momentum
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
@@ -39,6 +42,7 @@ from mpitrain.synchronizers.transports.bsp import BSP
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.optimizer_list import state_holders
+from mpitrain.utils.pieces import StoredTensor
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
@@ -60,6 +64,7 @@ class MethodState:
         self.averaged = True  # whether all ranks hold the same state
         self._loaded: State = {}  # for parts that the synchronizer creates later
         self.template: Template = {}
+        self.division: NodeDivision | None = None  # of the outer momentum and the residuals
         # The state that a resumed run should load before its first step.
         self.expected = {outer_momentum.KIND}.intersection(self._traits.state_kinds)
         self._is_new = True  # until a load or a step
@@ -100,16 +105,36 @@ class MethodState:
             template.update(dict.fromkeys(keys if param.requires_grad else (), param))
         self.template = template
 
-    def release_loaded(self, params: Sequence[Tensor]) -> None:
-        """Drop what the synchronizer's parts have taken, by its first local step."""
+    def release_loaded(self, params: Sequence[Tensor], only_taken: bool = False) -> None:
+        """Drop the loaded state that the synchronizer's parts take, by its first local step.
+
+        `only_taken` spares the kinds of which there is no part yet.
+        """
         if not self._loaded:
             return
         frozen = {n for n, p in zip(self._names, params, strict=True) if not p.requires_grad}
+        kinds = {kind for kind, _ in self.parts} if only_taken else self._loaded.keys()
         kept = {
-            kind: {key: tensor for key, tensor in tensors.items() if key in frozen}
+            kind: {key: x for key, x in tensors.items() if key in frozen or kind not in kinds}
             for kind, tensors in self._loaded.items()
         }
         self._loaded = {kind: tensors for kind, tensors in kept.items() if tensors}
+
+    @contextmanager
+    def keeping_pieces(self) -> Iterator[None]:
+        """Do not gather divided state in the block; see `utils.pieces`."""
+        if self.division is None or self.division.keeps_pieces:
+            yield
+            return
+        self.division.keeps_pieces = True
+        try:
+            yield
+        finally:
+            self.division.keeps_pieces = False
+
+    @property
+    def _divided_kinds(self) -> set[str]:
+        return {kind for kind, part in self.parts if isinstance(part, DividedState)}
 
     def check_loaded(self, warn_once: Callable[[str], None]) -> None:
         """Call it before each step. Local."""
@@ -147,6 +172,8 @@ class MethodState:
             if kind in RESIDUALS:
                 part.average(mean)
         self._carryover.average(mean)
+        for state in self.division.states if self.division else ():
+            state.prepare_state_dict()
         if self._is_new and any(codec.feedback for codec in self._codecs.values()):
             self.expected.add("residuals")  # `full_state_dict` may be the template of a load
         self.averaged = True
@@ -173,14 +200,14 @@ class MethodState:
         self._rounds.load(saved.get("rounds", {}))
         if isinstance(self._transport, CompressedTransport):
             self._transport.clear_rounding_errors()
-        used, unused = split_state(saved.get("kept", {}), self._names, self._uses)
+        used, unused = split_state(self._read(saved.get("kept", {})), self._names, self._uses)
         rounds = saved.get("rounds", {})
         too_early = rounds.get("steps") and not rounds.get("way", {}).get("rounds")
         self._is_new = False
         self.expected.discard("residuals")
         if too_early or used.get(outer_momentum.KIND):
             self.expected.clear()
-        registered = "gradients", CODEC, outer_momentum.KIND  # from the start
+        registered = "gradients", CODEC, outer_momentum.KIND, *self._divided_kinds  # from the start
         self._loaded = {kind: tensors for kind, tensors in used.items() if kind not in registered}
         for kind, state in self.parts:
             state.load_state_dict(self._names, used.get(kind, {}))
@@ -189,6 +216,20 @@ class MethodState:
             for kind in CARRIED:
                 self._carryover.add(kind, unused.pop((kind, ""), {}))
         return describe_unused(unused)
+
+    def _read(self, kept: dict[str, dict[str, Any]]) -> State:
+        """Read each `StoredTensor`, except those of which a divided part reads its own piece."""
+        indices = {name: index for index, name in enumerate(self._names)}
+        divided = self._divided_kinds
+
+        def read(kind: str, key: str, tensor: Any) -> Any:
+            is_divided = kind in divided and key in indices and self._uses(kind, "", indices[key])
+            return tensor.whole() if isinstance(tensor, StoredTensor) and not is_divided else tensor
+
+        return {
+            kind: {key: read(kind, key, tensor) for key, tensor in tensors.items()}
+            for kind, tensors in kept.items()
+        }
 
     def state_dict(self) -> dict[str, Any]:
         """Return `collect` with the parameter names, and with its owner if it is rank-specific."""
@@ -206,7 +247,7 @@ class MethodState:
             # DCP then loads the count into a new state, for `_warn_if_incomplete`.
             state["kept"].setdefault(kind, {}).setdefault(STEPS_KEY, torch.tensor(0, device="cpu"))
         own = size > 1 and not self.averaged and (residuals or self._replicas_differ())
-        own = own or outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
+        own = own or any(outer_momentum.OWNER_KEY in held for held in state["kept"].values())
         return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
 
     def _replicas_differ(self) -> bool:
@@ -233,8 +274,11 @@ class MethodState:
         common = {key: value for key, value in state.items() if key not in ("ranks", "shards")}
         state = from_own_key(state.get("ranks", {}), self._place(state)) or common
         names = dict(zip(state["names"], self._names, strict=False))
-        dropped = self.load(renamed(copy.deepcopy(state), names))  # it may view our own buffers
         owner, rank, size = state["owner"], self._comm.rank, self._comm.size
+        copied = renamed(self._copy(state), names)
+        if owner and self.division and (residuals := copied["kept"].get("moves")):
+            residuals.setdefault(outer_momentum.OWNER_KEY, torch.tensor(owner, device="cpu"))
+        dropped = self.load(copied)
         self.averaged = owner is None
         if dropped and rank == 0:
             warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
@@ -250,6 +294,11 @@ class MethodState:
                 f"{USE_STATEFUL}",
                 ResultWarning,
             )
+
+    def _copy(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Copy `state`, which may view our own buffers. A divided part copies its pieces itself."""
+        held = (state["kept"].get(kind, {}) for kind in self._divided_kinds)
+        return copy.deepcopy(state, {id(x): x for tensors in held for x in tensors.values()})
 
     def _warn_if_incomplete(self, state: dict[str, Any]) -> None:
         rounds, kept = state.get("rounds", {}), state["kept"]

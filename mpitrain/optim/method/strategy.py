@@ -19,7 +19,7 @@ from mpitrain.comm.metered import MeteredComm, metered, metered_channel
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.compat import context_type
-from mpitrain.compressors.hierarchical import Hierarchy, node_split, open_hierarchy
+from mpitrain.compressors.hierarchical import Hierarchy, cross_comm, node_split, open_hierarchy
 from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
@@ -36,6 +36,7 @@ from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.step_checks import IdleOptimizerCheck
 from mpitrain.runtime.exit_hooks import on_shutdown
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
+from mpitrain.synchronizers.divided.division import NodeDivision, can_divide
 from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state, state_digest
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds, UnsyncedWarning
@@ -217,6 +218,7 @@ class Strategy:
                 companions=self._sync,
                 average_model=self._average_model,
                 shardings=self.shardings,
+                divide_state=self._divide_state,
             )
             if jobs:
                 self.rounds = jobs._attach(tools, model, options)
@@ -302,6 +304,26 @@ class Strategy:
             transport.side_stream = self._single_queue or safe
         return transport
 
+    def _divide_state(self) -> NodeDivision | None:
+        """Return the means for a node's ranks to divide the state of the rounds. Collective."""
+        comm, params = self._comm, self._params
+        exchanges_shards = self.between_nodes and _compresses_between_nodes(comm, self._options)
+        if not (exchanges_shards and can_divide(params, self.codecs.values())):
+            return None
+        node_comm = _node_comm(comm)
+        hierarchy = self._hierarchy or open_hierarchy(comm, node_comm, [], self._open_channel)
+        hierarchy = replace(hierarchy, divided=True)
+        self.state.division = NodeDivision(
+            comm=comm,
+            peers=cross_comm(comm),
+            hierarchy=hierarchy,
+            params=params,
+            codecs=self.codecs,
+            meter=self._meter,
+            new_transport=partial(self._new_transport, lambda: 1.0, hierarchy),
+        )
+        return self.state.division
+
     def _lend_transport(self) -> CompressedTransport:
         """Return a transport for the synchronizer's parameter deltas or delayed gradients."""
         hierarchy = self._hierarchy and replace(self._hierarchy, blocking=True)
@@ -359,6 +381,7 @@ class Strategy:
         if not (self.rounds.local or self.rounds.uneven):  # afterwards, updates may be in flight
             self.drift.sample(self._optimizer, others=True)
         self.state.check_loaded(self.checks.warn_once)
+        self.state.release_loaded(self._params, only_taken=True)
         if not self.sees_discards:
             return closure
         indices = self.codecs if first else self._discarded

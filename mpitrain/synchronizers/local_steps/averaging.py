@@ -8,7 +8,7 @@
 """
 
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from math import ceil, isfinite, sqrt
 from typing import Any, SupportsFloat, cast
@@ -16,7 +16,10 @@ from typing import Any, SupportsFloat, cast
 import torch
 
 from mpitrain._compat import renamed_arguments, renamed_members
-from mpitrain.comm.replicas import average_tensors
+from mpitrain.comm.replicas import average_tensors, compare
+from mpitrain.synchronizers.divided.division import NodeDivision
+from mpitrain.synchronizers.divided.replica import DividedReplica
+from mpitrain.synchronizers.divided.transport import new_transports
 from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.local_steps.drift import Drift, SampledNorm
 from mpitrain.synchronizers.local_steps.local_base import LocalMethod
@@ -107,6 +110,10 @@ class OuterUpdate:
     needs_own_delta = False  # otherwise `apply` gets an empty dict
     finishes_with_mean = False  # a round that ends early takes the exact mean, without `finish`
     repartitions = False  # after each synchronization, as a resumed run does
+    division: NodeDivision | None = None  # then a replica has only this rank's pieces
+
+    def __init__(self, division: NodeDivision | None = None) -> None:
+        self.division = division
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:
         """Expect fragments with these parameter indices, which may have no memory yet. Local."""
@@ -179,17 +186,19 @@ class Fragment:
             outer.finish(replica)
         else:
             outer.apply(replica, own_delta)
+        replica.share_params()
 
     def send(self, factor: float, final: bool) -> None:
         """Run a round until its exchange is in flight. Collective."""
         self._in_flight = self._round(factor, final)
-        next(self._in_flight)
+        with self.replica.in_use():
+            next(self._in_flight)
 
     def receive(self, apply: bool = True) -> None:
         """Run the rest of the round, or only wait for the exchange. Collective."""
         in_flight, self._in_flight, self.countdown = self._in_flight, None, 0
         assert in_flight is not None
-        with suppress(StopIteration):
+        with self.replica.in_use(), suppress(StopIteration):
             in_flight.send(apply)
 
 
@@ -217,6 +226,12 @@ class Averaging(LocalMethod):
         self._parts, self._delay, self._moments = parts, delay, moments
         self._blocking = parts == 1 and not delay  # the whole model is averaged at once
         self._in_place = not callable(outer) and outer.synchronizes and not delay
+        self._division = division = self._outer.division
+        self._transports: Sequence[Any] = (
+            new_transports(division, parts, not delay, tools.register_state)
+            if division
+            else [tools.new_transport() for _ in range(parts)]
+        )
         self._fragments: list[Fragment] = []
         self._rounds = self._age = 0  # the age is the steps of the current round
         self._full_rounds = self._short_rounds = 0  # of this process
@@ -228,21 +243,25 @@ class Averaging(LocalMethod):
         return not self._in_flight()
 
     def snapshot(self) -> None:
-        tools, params = self._tools, self._tools.params
-        orders = [fragment.replica.indices for fragment in self._fragments]
-        if not orders or self._outer.repartitions:
-            orders = partition(params, self._trainable(), self._parts, tools.shardings)
+        orders = self._orders()
+        if self._division:
+            self._division.divide(orders)
         self._outer.prepare(orders)  # frees memory, so it comes first
         if not self._fragments:
-            pairs = zip(map(self._new_replica, orders), self._outers, strict=True)
-            self._fragments = [
-                Fragment(each, tools.new_transport(), outer) for each, outer in pairs
-            ]
+            parts = zip(map(self._new_replica, orders), self._transports, self._outers, strict=True)
+            self._fragments = [Fragment(*each) for each in parts]
         if self._outer.repartitions:
             self._repartition(orders)
         for fragment in self._fragments:
             fragment.replica.load_anchors(self._loaded_anchors)
         self._anchors_equal, self._loaded_anchors = False, {}
+
+    def _orders(self) -> list[list[int]]:
+        """Return the parameter indices of each fragment, for rounds that begin now."""
+        if self._fragments and not self._outer.repartitions:
+            return [fragment.replica.indices for fragment in self._fragments]
+        tools = self._tools
+        return partition(tools.params, self._trainable(), self._parts, tools.shardings)
 
     def _trainable(self, known: Iterable[int] = ()) -> list[int]:
         params = self._tools.params
@@ -251,16 +270,22 @@ class Averaging(LocalMethod):
 
     def _repartition(self, orders: Sequence[Sequence[int]]) -> None:
         """Give each fragment the parameters in `orders`, and only their residuals."""
+        pairs = zip(self._fragments, orders, strict=True)
+        changed = {part: order for part, order in pairs if part.replica.indices != order}
+        for fragment, order in changed.items():
+            fragment.replica.release()
+            fragment.replica = self._new_replica(order)
+        if not self._division:  # which has moved them itself
+            self._move_residuals(changed)
+
+    def _move_residuals(self, changed: Collection[Fragment]) -> None:
         names = [str(index) for index in range(len(self._tools.params))]
         state: dict[str, torch.Tensor] = {}
-        changed = [fragment.replica.indices for fragment in self._fragments] != list(orders)
         for fragment in self._fragments if changed else ():  # a state dict may be a copy
             state |= fragment.transport.residuals.state_dict(names)
-        for fragment, order in zip(self._fragments, orders, strict=True):
+        for fragment in self._fragments:
             residuals = fragment.transport.residuals
-            if fragment.replica.indices != order:
-                fragment.replica.release()
-                fragment.replica = self._new_replica(order)
+            if fragment in changed:
                 residuals.release()
                 residuals.load_state_dict(names, state)
             residuals.in_place = True  # an exchange of deltas is never rolled back
@@ -344,7 +369,13 @@ class Averaging(LocalMethod):
         )
 
     def gather_state(self) -> None:
+        self._release_pieces()
         self._outer.gather_state([fragment.replica for fragment in self._fragments])
+
+    def _release_pieces(self) -> None:
+        """Free divided anchors until the next `snapshot`, which may divide them differently."""
+        for fragment in self._fragments if self._division else ():
+            fragment.replica.release()
 
     def state_dict(self) -> dict[str, Any]:
         state = {"pace": self._period.state_dict(), "rounds": self._rounds}
@@ -362,9 +393,14 @@ class Averaging(LocalMethod):
         self._rounds = state.get("rounds", 0)
         self._age = min(state.get("age", 0), self._period.every - 1)  # the period may be shorter
         self._loaded_anchors, self.in_sync = state.get("anchors", {}), "age" not in state
+        if self._division:  # the state that is loaded next is cut to these layouts
+            self._release_pieces()
+            self._division.lay_out(self._orders())
 
     def _new_replica(self, order: Sequence[int]) -> Replica:
         tools = self._tools
+        if self._division:
+            return DividedReplica(tools.params, order, self._in_place, self._division)
         return Replica(tools.params, tools.codecs, order, self._in_place, shardings=tools.shardings)
 
     def _in_flight(self) -> list[Fragment]:
@@ -374,7 +410,7 @@ class Averaging(LocalMethod):
         """Make the anchors equal, and add unfrozen parameters to the last fragment. Collective."""
         tools, replicas = self._tools, [fragment.replica for fragment in self._fragments]
         if not self._anchors_equal:  # a forward pass may have changed weights on each rank
-            tools.meter.send(broadcast_anchors(replicas, tools.comm), 1)
+            self._broadcast_anchors(replicas)
             self._anchors_equal = True
         new = self._trainable(i for replica in replicas for i in replica.indices)
         regroups = bool(new) and not self._in_flight()
@@ -382,10 +418,24 @@ class Averaging(LocalMethod):
         if regroups:
             for group in by_sharding(new, tools.shardings):
                 tools.meter.send(average_tensors([tools.params[i] for i in group], tools.comm), 2)
-            replica = self._new_replica(replicas[-1].indices + new)
-            replica.load_anchors(replicas[-1].anchors_by_index())
+            orders = [*(replica.indices for replica in replicas[:-1]), replicas[-1].indices + new]
+            anchors = replicas[-1].gather_anchors()
             replicas[-1].release()
-            self._fragments[-1].replica = replica
+            if self._division:
+                self._division.divide(orders)
+            self._fragments[-1].replica = self._new_replica(orders[-1])
+            self._fragments[-1].replica.load_anchors(anchors)
+
+    def _broadcast_anchors(self, replicas: Sequence[Replica]) -> None:
+        tools, division = self._tools, self._division
+        if division is None:
+            tools.meter.send(broadcast_anchors(replicas, tools.comm), 1)
+            return
+        count = sum(param.numel() for replica in replicas for param in replica.whole_params)
+        compare([("the number of trained elements", str(count))], tools.comm)
+        if division.peers is not None:
+            nbytes, nodes = broadcast_anchors(replicas, division.peers), division.peers.size
+            tools.meter.message(nbytes * (nodes - 1) / nodes, route="nodes")
 
     def _apply(self, fragment: Fragment) -> None:
         fragment.receive()

@@ -22,7 +22,7 @@ from mpitrain.utils import flatten
 from mpitrain.utils.protocols import Comm
 
 KIND = "outer momentum"  # its name in checkpoints
-OWNER_KEY = ":owner"  # stored with partial tensors: [rank, size]
+OWNER_KEY = ":owner"  # stored with partial tensors: [rank, size], and in `divided` the node
 Pieces = list[tuple[slice, Tensor]]  # elements of a parameter in memory order, and their momentum
 
 
@@ -93,8 +93,7 @@ class OuterMomentum:
     def load_state_dict(self, names: Sequence[str], tensors: Mapping[str, Tensor]) -> None:
         """Copy the result of `state_dict`. Another rank's partial tensors count as zeros. Local."""
         self._tensors, self._pieces, self._partial = {}, {}, OWNER_KEY in tensors
-        place = [self._comm.rank, self._comm.size]
-        foreign = self._partial and tensors[OWNER_KEY].tolist() != place
+        foreign = self._partial and not is_own_part(tensors[OWNER_KEY], self._comm)
         groups: dict[object, dict[int, Tensor]] = defaultdict(dict)
         for index, name in enumerate(names):
             if name in tensors:
@@ -133,6 +132,12 @@ class OuterMomentum:
 
     def _zeros(self, index: int) -> Tensor:
         return torch.zeros_like(self._params[index], dtype=wide_dtype(self._params[index]))
+
+
+def is_own_part(owner: Tensor, comm: Comm) -> bool:
+    """Say whether partial tensors of `owner` count here. Of divided ones, only node 0's do."""
+    rank, size, *node = owner.tolist()
+    return (rank, size) == (comm.rank, comm.size) and not any(node)
 
 
 def _write(pieces: Pieces, target: Tensor) -> None:

@@ -10,6 +10,7 @@ the rank does not train while its delta is sent, one copy serves for both (`in_p
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 from zlib import crc32
 
@@ -54,6 +55,11 @@ class Replica:
 
     @property
     def params(self) -> list[torch.Tensor]:
+        """What this rank updates of `whole_params`."""
+        return self.whole_params
+
+    @property
+    def whole_params(self) -> list[torch.Tensor]:
         """They are looked up anew, because master weights may stand in for them."""
         return [self.all_params[i] for i in self.indices]
 
@@ -61,26 +67,36 @@ class Replica:
     def _low_precision(self) -> bool:
         return any(param.dtype in ACCUMULATION_DTYPES for param in self.params)
 
-    def _allocate(self) -> None:
-        check_averageable(self.params)  # it may have been unfrozen
+    def _new_arena(self) -> Any:
         templates = dict(zip(self.indices, map(_widened, self.params), strict=True))
-        self.arena: Any = Arena(
+        return Arena(
             templates, self.indices, self._part_bytes, codes=self._codes, shardings=self._shardings
         )
+
+    def _allocate(self) -> None:
+        check_averageable(self.whole_params)  # it may have been unfrozen
+        self.arena: Any = self._new_arena()
         self.flats: Flats = self.arena.flats
         self.anchors: Flats = {}
         self._views = [slot.view for slot in self.arena.slots]
         self._anchor_views: list[torch.Tensor] = []
         self._swapped = False  # the parameters hold the anchors; an error may leave them so
-        for slot, param in zip(self.arena.slots, self.params, strict=True):
+        for slot, param in zip(self.arena.slots, self.whole_params, strict=True):
             slot.param = param  # frees the template
 
     def release(self) -> None:
         """Give up all memory. `set_anchors` allocates it again."""
-        for bucket in self.arena.buckets:  # their reference cycles would wait for the collector
+        for bucket in self.arena.buckets if self.arena else ():  # or cycles would keep the memory
             bucket.slots, bucket.parts = [], []
         self.arena, self.flats, self.anchors = None, {}, {}
         self._views, self._anchor_views = [], []
+
+    def in_use(self) -> AbstractContextManager[None]:
+        """Return a context for reading and writing `params`."""
+        return nullcontext()
+
+    def share_params(self) -> None:
+        """Give the node's other ranks what only this rank has written. Collective there."""
 
     def zeros(self) -> Flats:
         return {kind: torch.zeros_like(flat) for kind, flat in self.flats.items()}
@@ -99,6 +115,10 @@ class Replica:
     def anchors_by_index(self) -> dict[int, torch.Tensor]:
         anchors = [param.detach() for param in self.params] if self._swapped else self._anchor_views
         return dict(zip(self.indices, anchors, strict=True))
+
+    def gather_anchors(self) -> dict[int, torch.Tensor]:
+        """Return all anchors by index, also those of the node's other ranks. Collective there."""
+        return self.anchors_by_index()
 
     def set_anchors(self) -> None:
         """Copy the parameters, which are equal on all ranks, to the anchors."""
@@ -139,7 +159,7 @@ class Replica:
         else:
             self.read_params()
             _foreach(torch._foreach_sub_, self._views, self._anchor_views)
-        for slot, param in zip(self.arena.slots, self.params, strict=True):
+        for slot, param in zip(self.arena.slots, self.whole_params, strict=True):
             slot.param = param  # a stand-in has the `requires_grad` of its own exchange
             slot.used = param.requires_grad or bool(slot.view.any())  # else its residual is kept
 

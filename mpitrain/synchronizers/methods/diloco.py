@@ -10,6 +10,8 @@ from torch import Tensor
 
 from mpitrain._compat import renamed_members
 from mpitrain.gradients.arena import flat_view
+from mpitrain.synchronizers.divided.division import NodeDivision
+from mpitrain.synchronizers.divided.state import DividedMomentum
 from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
@@ -19,6 +21,7 @@ from mpitrain.synchronizers.local_steps.shards import Shards
 from mpitrain.synchronizers.methods import checks
 from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.utils.optimizer_list import state_holders
 
 
 @renamed_members("keeps=state_kinds")
@@ -94,27 +97,52 @@ class DiLoCo:
         return self.delay == 1
 
     def rounds(self, tools: Tools) -> Rounds:
-        outer = OuterSGD(self, tools)
+        outer = OuterSGD(self, tools, tools.divide_state() if self._may_divide(tools) else None)
         method = Averaging(tools, Period(self.every), outer, self.fragments, self.delay)
         return LocalRounds(tools, method, self.start)
+
+    def _may_divide(self, tools: Tools) -> bool:
+        """If the outer momentum is all state there is, any rank's `state_dict()` must hold it."""
+        if not self.momentum or any(codec.feedback for codec in tools.codecs.values()):
+            return True
+        return not (_shards_momentum(self, tools) or _is_stateless(tools.optimizer))
+
+
+def _is_stateless(optimizer: torch.optim.Optimizer) -> bool:
+    return all(
+        type(each) is torch.optim.SGD and not any(x["momentum"] for x in each.param_groups)
+        for each in state_holders(optimizer)
+    )
+
+
+def _shards_momentum(options: DiLoCo, tools: Tools) -> bool:
+    """The all-gather of a sharded step could be neither compressed nor hidden by the delay."""
+    is_possible = tools.comm.size > 1 and not tools.codecs and not options.delay
+    return options.shard_state and options.momentum > 0 and is_possible
 
 
 class OuterSGD(OuterUpdate):
     """For the mean delta d: v = momentum * v + d, and the step is lr * (d + momentum * v)."""
 
-    def __init__(self, options: DiLoCo, tools: Tools) -> None:
+    def __init__(self, options: DiLoCo, tools: Tools, division: NodeDivision | None = None) -> None:
+        super().__init__(division)
         self._options = options
-        # The all-gather of a sharded step could be neither compressed nor hidden by the delay.
-        sharded = options.shard_state and options.momentum and not (tools.codecs or options.delay)
-        self._shards = Shards(tools) if sharded and tools.comm.size > 1 else None
-        self._velocity = OuterMomentum(tools.params, tools.comm, self._shards)
+        self._shards = Shards(tools) if _shards_momentum(options, tools) else None
+        self._velocity: OuterMomentum | DividedMomentum = (
+            DividedMomentum(division)
+            if division
+            else OuterMomentum(tools.params, tools.comm, self._shards)
+        )
         if options.momentum:
             tools.register_state(KIND, self._velocity)
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:
-        self._velocity.split(orders)
+        if isinstance(self._velocity, OuterMomentum):  # a division moves its own
+            self._velocity.split(orders)
 
     def before_exchange(self, regroups: bool) -> None:
+        if isinstance(self._velocity, DividedMomentum):
+            return
         if regroups:  # the bounds of the shards move
             self._velocity.merge()
         else:
@@ -136,7 +164,10 @@ class OuterSGD(OuterUpdate):
         replica.apply_delta(steps=self._compute_step(replica))
 
     def gather_state(self, replicas: Sequence[Replica]) -> None:
-        self._velocity.gather(replicas)
+        if isinstance(self._velocity, DividedMomentum):
+            self._velocity.prepare_state_dict()
+        else:
+            self._velocity.gather(replicas)
 
     def _compute_step(self, replica: Replica) -> list[OuterStep]:
         """Return each parameter's step, which the replica takes as it writes the weights back."""

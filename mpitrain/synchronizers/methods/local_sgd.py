@@ -69,5 +69,6 @@ class LocalSGD:
         if self.every == 1 and fixed or checks.single_replica(self, tools.comm):
             return EveryStep()
         period = Period(self.every, self.grow, self.waiting, self.loss)
-        method = Averaging(tools, period, OuterUpdate(), moments=self.moments)
+        outer = OuterUpdate(tools.divide_state())
+        method = Averaging(tools, period, outer, moments=self.moments)
         return LocalRounds(tools, method, self.start, self.loss)

@@ -97,7 +97,7 @@ class OneBitUpdate(OuterSGD):
     repartitions = True  # the result of `Int1` depends on which rank owns a chunk
 
     def __init__(self, tools: Tools, overlap: bool) -> None:
-        super().__init__(OUTER, tools)
+        super().__init__(OUTER, tools, tools.divide_state())
         self.synchronizes, self.needs_own_delta = not overlap, overlap
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:

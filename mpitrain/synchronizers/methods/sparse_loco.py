@@ -85,7 +85,7 @@ class ResidualDecay(OuterSGD):
     """The outer step without momentum, with the residual decayed before each exchange."""
 
     def __init__(self, options: SparseLoCo, tools: Tools) -> None:
-        super().__init__(DiLoCo(lr=options.lr, momentum=0), tools)
+        super().__init__(DiLoCo(lr=options.lr, momentum=0), tools, tools.divide_state())
         self._decay = options.decay
 
     def launch(self, replica: Replica, transport: CompressedTransport) -> None:

@@ -84,7 +84,7 @@ class CompressedTransport:
         self._feedback = ErrorFeedback()
         self._chunks = ChunkGather(context)
         self._hierarchy = hierarchy
-        if hierarchy is not None:
+        if hierarchy is not None and not hierarchy.divided:
             self.residuals.assign_shards = hierarchy.assign_shards
 
     def begin(self, arena: Arena, adds: bool) -> None:
@@ -172,7 +172,7 @@ class CompressedTransport:
         self._chunks.errors.clear()
 
     def _context_of(self, part: Part) -> RankContext:
-        step, offset = self.residuals.steps, part.span.storage_offset()
+        step, offset = self.residuals.steps, part.span.storage_offset() + part.shift
         return self._context._replace(turn=step, place=offset, scale=self._scale())
 
     def _probe(self, compressor: Compressor, part: Part) -> Steps:

@@ -82,8 +82,8 @@ def test_what_travels_between_nodes_may_be_compressed():
         for options in ({}, {"compressor": "int8"})
     )
     assert 0 < (wide[0][-1] - narrow[0][-1]).abs().max() < 0.01
-    between = narrow[1].sent - narrow[1].within_node
-    assert between < 0.2 * wide[1].sent < 0.2 * wide[1].dense / 3  # float64 to 8 bits
+    wide_bytes, narrow_bytes = (x.sent - x.within_node for _, x in (wide, narrow))
+    assert narrow_bytes < 0.2 * wide_bytes < 0.2 * wide[1].dense / 3  # float64 to 8 bits
 
 
 def test_what_it_cannot_do_is_refused():
