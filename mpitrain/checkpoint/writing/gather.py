@@ -38,7 +38,10 @@ Transfer = Callable[[Messages, Messages], None]  # takes the sends and the recei
 class ShardedTensor:
     """This rank's shard of a DTensor, and the ranks that hold each shard."""
 
-    def __init__(self, tensor: Tensor, path: str, boxes: tuple[Box, ...], rank: int) -> None:
+    def __init__(
+        self, tensor: Tensor, path: str, boxes: Sequence[Box], rank: int, nodes: Sequence[int] = ()
+    ) -> None:
+        self.nodes = nodes or [0] * len(boxes)
         self.local = dtensors.local_tensor(tensor)
         self.shape = dtensors.shape_of(tensor)
         self.box, self.rank = boxes[rank], rank
@@ -54,8 +57,9 @@ class ShardedTensor:
             )
 
     def sender(self, box: Box, writer: int) -> int:
-        """Return the replica of a shard from which `writer` takes it."""
+        """Return the replica of a shard from which `writer` takes it, if possible on its node."""
         ranks = self.holders[box]
+        ranks = [rank for rank in ranks if self.nodes[rank] == self.nodes[writer]] or ranks
         return writer if writer in ranks else ranks[writer % len(ranks)]
 
     def elements(self, span: Span) -> tuple[int, int]:
@@ -171,7 +175,7 @@ class Gather:
 
         torch_ranks, nodes, boxes, held = zip(*on_all(comm, describe, SaveFailed), strict=True)
         for (k, path), by_rank in zip(sharded.items(), zip(*boxes, strict=True), strict=True):
-            self._tensors[k] = ShardedTensor(sources[k], path, by_rank, comm.rank)
+            self._tensors[k] = ShardedTensor(sources[k], path, by_rank, comm.rank, nodes)
         for (k, path), by_rank in zip(divided.items(), zip(*held, strict=True), strict=True):
             self._tensors[k] = DividedTensor(sources[k], path, by_rank, nodes, comm.rank)
         if needs_torch:
