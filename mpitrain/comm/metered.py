@@ -4,7 +4,6 @@ Code that saves, evaluates or broadcasts gets a `MeteredComm` in place of its `C
 no counting of its own. Pickled objects are not counted: they hold only names and checksums.
 """
 
-from collections.abc import Callable
 from typing import Any, Protocol, cast
 
 from torch import Tensor
@@ -24,6 +23,16 @@ def metered(comm: Comm, meter: Counter) -> Comm:
 def metered_channel(channel: Channel, comm: Comm, meter: Counter) -> Channel:
     """Return a channel of `comm`, with its all-reduces and broadcasts counted by `meter`."""
     return cast(Channel, MeteredChannel(channel, MeteredComm(comm, meter)))
+
+
+def reduces_by_node(comm: Comm, nbytes: int, on_device: bool) -> bool:
+    """Say whether an all-reduce runs within each node first, which a ring does not."""
+    if on_device and getattr(comm, "device_backend", "mpi") == "nccl":
+        return False
+    chosen = getattr(comm, "chosen", None)  # a torch process group does not tell its algorithm
+    if chosen is None or not 1 < comm.node_count < comm.size:
+        return False
+    return bool(chosen("all_reduce", nbytes) == "hierarchical")
 
 
 class MeteredComm:
@@ -49,13 +58,7 @@ class MeteredComm:
         return joined
 
     def count_all_reduce(self, x: Tensor) -> None:
-        # A torch process group does not tell its algorithm.
-        chosen: Callable[[str, int], str] | None = getattr(self._comm, "chosen", None)
-        over_nccl = not x.is_cpu and getattr(self._comm, "device_backend", "mpi") == "nccl"
-        by_node = False
-        if chosen and not over_nccl and 1 < self._comm.node_count < self._comm.size:
-            by_node = chosen("all_reduce", x.nbytes) == "hierarchical"
-        self._count_ring(2 * x.nbytes, by_node)
+        self._count_ring(2 * x.nbytes, reduces_by_node(self._comm, x.nbytes, not x.is_cpu))
 
     def count_half(self, x: Tensor) -> None:
         """Count a reduce-scatter or an all-gather, of which `x` holds all chunks."""

@@ -18,6 +18,7 @@ class Meter:
         self.size = size
         self.sent = self.dense = self.seconds = self.within_node = self.off_node = 0.0
         self.other = self.other_off_node = 0.0  # beside the rounds; see `comm.metered`
+        self.ring_bytes = 0.0  # the part of `off_node` that `send` has counted
         self.skipped = 0
         self._share = (size - 1) / size  # a rank does not send its own chunk
         remote = [node != nodes[rank] for node in nodes] or [False] * size
@@ -31,6 +32,8 @@ class Meter:
     def send(self, nbytes: int, times: int, other: bool = False) -> None:
         """Count a collective. `times` is 2 for an all-reduce and 1 for either half of it."""
         self.message(times * self._share * nbytes, route="ring", other=other)
+        if not other:
+            self.ring_bytes += times * self._share * nbytes * self.off_node_shares["ring"]
 
     def message(
         self, nbytes: float, within_node: bool = False, route: Route = "all", other: bool = False

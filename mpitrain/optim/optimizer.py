@@ -690,8 +690,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         own = parts.strategy.traffic
         if not parts.double_reduction.found:
             return own
-        off_node = own.off_node + parts.strategy.dense_off_node
-        return own._replace(sent=own.sent + own.dense, off_node=off_node)
+        added = parts.strategy.dense_off_node
+        off_node = {"off_node": own.off_node + added, "total_off_node": own.total_off_node + added}
+        return own._replace(sent=own.sent + own.dense, **off_node)
 
     @property
     def layout(self) -> dict[str, Any]:

@@ -53,15 +53,16 @@ class Traffic(_Items):
         other: Bytes sent beside `sent`: at the start, for the broadcast of the model and for
             autotuning; for saves, evaluations, buffers and `close()`. In a broadcast, each rank
             but the last counts one copy.
-        other_off_node: The part of `other` that goes to other nodes.
+        total_off_node: The part of `total` that goes to other nodes. Unlike `off_node`, it knows
+            that mpitrain's hierarchical all-reduce sends less between nodes than a ring.
     """
 
     other: int = 0
-    other_off_node: int = 0
+    total_off_node: int = 0
 
-    def __new__(cls, *items: Any, other: int = 0, other_off_node: int = 0, **named: Any) -> Traffic:
+    def __new__(cls, *items: Any, other: int = 0, total_off_node: int = 0, **named: Any) -> Traffic:
         traffic = super().__new__(cls, *items, **named)
-        traffic.other, traffic.other_off_node = other, other_off_node
+        traffic.other, traffic.total_off_node = other, total_off_node or traffic.off_node
         return traffic
 
     @property
@@ -69,17 +70,12 @@ class Traffic(_Items):
         """All bytes that this rank has sent: `sent` and `other`."""
         return self.sent + self.other
 
-    @property
-    def total_off_node(self) -> int:
-        """The part of `total` that goes to other nodes."""
-        return self.off_node + self.other_off_node
-
     def as_dict(self) -> dict[str, Any]:
         """Return the arguments that build this object: unlike `_asdict`, also `other`."""
-        return {**self._asdict(), "other": self.other, "other_off_node": self.other_off_node}
+        return {**self._asdict(), "other": self.other, "total_off_node": self.total_off_node}
 
     def _replace(self, **changes: Any) -> Traffic:
-        names = "other", "other_off_node"
+        names = "other", "total_off_node"
         others = {name: changes.pop(name, getattr(self, name)) for name in names}
         return type(self)(*super()._replace(**changes), **others)
 
@@ -91,14 +87,13 @@ class Traffic(_Items):
     def __str__(self) -> str:
         parts = [f"sent {megabytes(self.sent)} MB{self._share(self.sent)}"]
         off_node = self.off_node or self.sent - self.within_node  # stored counts may lack it
-        if off_node < self.sent:
-            within = megabytes(self.sent - off_node)
-            parts.append(f"{megabytes(off_node)} MB to other nodes, {within} MB within the node")
         if self.other:
             parts.append(f"{megabytes(self.other)} MB for start, saves, evaluations and buffers")
             parts.append(f"in total {megabytes(self.total)} MB{self._share(self.total)}")
-            if 0 < self.total_off_node < self.total and off_node < self.sent:
-                parts[-1] += f", {megabytes(self.total_off_node)} MB to other nodes"
+            off_node = self.total_off_node or off_node + self.other
+        if off_node < self.total:
+            within = megabytes(self.total - off_node)
+            parts.append(f"{megabytes(off_node)} MB to other nodes, {within} MB within the node")
         if self.encoding:
             parts.append(f"{self.encoding:.1f} s compressing")
         if self.residual:

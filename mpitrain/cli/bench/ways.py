@@ -71,7 +71,7 @@ class Way:
             return str(total._replace(**{
                 field: getattr(total, field) - getattr(self._untimed, field)
                 for field in ("sent", "dense", "within_node", "off_node", "encoding", "late",
-                              "skipped", "other", "other_off_node")}))
+                              "skipped", "other", "total_off_node")}))
         return self.remark
 
     def step(self):

@@ -132,7 +132,7 @@ def sent(rows):
     """Say what its compressor or synchronizer did, if the program has recorded it."""
     told = next((row["traffic"] for row in reversed(rows)
                  if row.get("traffic") and isinstance(row["traffic"], dict)), None)
-    names = *Traffic._fields, "other", "other_off_node"
+    names = *Traffic._fields, "other", "total_off_node"
     return [str(Traffic(**{name: told.get(name) or 0 for name in names}))] if told else []
 
 

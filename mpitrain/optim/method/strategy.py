@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakMethod
 import torch
 
 from mpitrain import compressors
-from mpitrain.comm.metered import MeteredComm, metered, metered_channel
+from mpitrain.comm.metered import MeteredComm, metered, metered_channel, reduces_by_node
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.compat import context_type
@@ -472,7 +472,17 @@ class Strategy:
         off_node = meter.off_node if self._counts_messages else self.dense_off_node
         counts = late, int(meter.within_node), meter.skipped, int(off_node)
         items = *self.nbytes, meter.seconds, residual, rounds.drift, 0.0, *counts
-        return Traffic(*items, other=self.other_nbytes, other_off_node=int(meter.other_off_node))
+        rings = meter.ring_bytes if self._counts_messages else off_node
+        total_off_node = int(off_node - self._ring_excess() * rings + meter.other_off_node)
+        return Traffic(*items, other=self.other_nbytes, total_off_node=total_off_node)
+
+    def _ring_excess(self) -> float:
+        """Return the share of a ring's bytes between nodes that our dense collectives save."""
+        comm, algorithm = self._comm, self._options["algorithm"]
+        is_chosen = algorithm == "auto" and reduces_by_node(comm, self._nbytes, self.on_device)
+        if comm.size == 1 or not (is_chosen or algorithm == "hierarchical"):
+            return 0.0
+        return 1 - (1 - 1 / comm.node_count) / (1 - 1 / comm.size)
 
     def drain(self) -> None:
         """End the round and wait for all messages. Collective."""
