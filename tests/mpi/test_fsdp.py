@@ -491,6 +491,19 @@ def test_a_checkpoint_resumes_exactly(mesh, shared_path, method):
     assert torch.equal(weights(saved[0]), weights(loaded[0]))
 
 
+def test_a_second_save_averages_only_the_state_that_has_changed(mesh):
+    model, optimizer, state = build(mesh, synchronizer="one_bit_diloco", make_optimizer=adam)
+    train(model, optimizer)
+    state.full_state_dict()
+    moment = next(iter(optimizer.state.values()))["exp_avg"].to_local()
+    moment.fill_(state.comm.rank)
+    state.full_state_dict()
+    assert_close(moment, torch.full_like(moment, (state.comm.size - 1) / 2))
+    before = state.traffic.total
+    state.close()
+    assert state.traffic.total - before < 100  # checksums
+
+
 def test_a_save_that_mixes_the_replicas_says_so(comm, mesh, shared_path, caplog):
     run = build(mesh, None, mt.DiLoCo(every=2))
     with mt.Checkpoints(shared_path) as checkpoints:

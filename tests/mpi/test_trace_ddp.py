@@ -57,6 +57,7 @@ def test_steps_bytes_and_the_wait_for_a_late_rank_are_recorded(comm, folder, kin
     if kind == "bf16":
         dense = STEPS * 2 * (comm.size - 1) / comm.size * NBYTES
         assert rank.facts["traffic"]["nbytes"] == pytest.approx([dense / 2, dense], rel=0.02)
+        assert rank.facts["traffic"]["other"] == 0
     else:
         reduced = [row for row in traffic(rank, 1) if row.collective == "all_reduce"]
         assert reduced[0].nbytes == STEPS * NBYTES

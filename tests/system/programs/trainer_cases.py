@@ -221,6 +221,7 @@ def methods_match_the_reference_with_accumulation_and_clipping():
         dense = STEPS * 2 * (SIZE - 1) / SIZE * 4 * len(flat(trainer.model))
         assert metrics["dense_bytes"] == pytest.approx(dense, abs=1)
         assert 0 < metrics["sent_bytes"] < share * dense, metrics
+        assert metrics["total_sent_bytes"] >= metrics["sent_bytes"]
 
 
 @case
