@@ -154,14 +154,17 @@ class DividedMomentum(DividedState):
     def _sum_partial(self, flat: Tensor) -> None:
         metered(self._division.comm, self._division.meter).all_reduce(flat, op="sum")
 
-    def pieces(self, order: Sequence[int]) -> list[Pieces]:
-        """Return this rank's piece of each parameter, as `OuterMomentum.pieces` does."""
+    def create(self, order: Sequence[int]) -> None:
         for index in (index for index in order if index not in self._pieces):
             cut = self._cuts[index]
             own = cut.piece(self._division.rank)
             self._pieces[index] = torch.zeros(
                 own.stop - own.start, dtype=cut.dtype, device=self._division.device
             )
+
+    def pieces(self, order: Sequence[int]) -> list[Pieces]:
+        """Return this rank's piece of each parameter, as `OuterMomentum.pieces` does."""
+        self.create(order)
         return [[(slice(None), self._pieces[index])] for index in order]
 
     def load_state_dict(self, names: Sequence[str], tensors: Mapping[str, Any]) -> None:

@@ -44,6 +44,11 @@ class OuterMomentum:
         # Those of frozen parameters remain, and must not keep the memory of the others.
         self._tensors = {index: tensor.clone() for index, tensor in self._tensors.items()}
 
+    def create(self, order: Sequence[int]) -> None:
+        """Start the momentum of a replica, unless partial tensors wait for `complete`. Local."""
+        if not self._partial:
+            self.pieces(order)
+
     def pieces(self, order: Sequence[int]) -> list[Pieces]:
         """Return this rank's pieces of each parameter of a replica. Call `complete` first."""
         if any(index not in self._pieces for index in order):

@@ -103,7 +103,7 @@ class OneBitUpdate(OuterSGD):
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:
         super().prepare(orders)
         for order in orders:  # or a save within the first round would seem to have lost them
-            self._velocity.pieces(order)
+            self._velocity.create(order)
 
     def launch(self, replica: Replica, transport: CompressedTransport) -> None:
         transport.residuals.multiply(RESIDUAL_DECAY)
