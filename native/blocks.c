@@ -369,6 +369,32 @@ PUBLIC(mt_pack_bits,
         float *left, float gain),
        (messages, rows, stride, count, values, left, gain))
 
+/* Packs values + scale * decay * residual, with the bits of `mt_add_decayed`, and replaces the
+ * residual by what is lost. */
+INLINE void mt_add_and_pack_bits_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+                                     const float *values, float *residual, float gain, float decay,
+                                     float scale)
+{
+    const int64_t blocks = (count + BLOCK - 1) / BLOCK;
+    float x[BLOCK], decoded[BLOCK];
+
+    for (int64_t row = 0; row < rows; row++, values += count, residual += count, messages += stride)
+        for (int64_t block = 0; block < blocks; block++) {
+            const int64_t start = BLOCK * block, length = least(BLOCK, count - start);
+            if (length < BLOCK) memset(x, 0, sizeof x);
+            for (int64_t i = 0; i < length; i++)
+                x[i] = fmaf(scale, residual[start + i] * decay, values[start + i]);
+            prefetch(values, count, block);
+            prefetch(residual, count, block);
+            pack_bits(x, gain, messages, blocks, block, decoded);
+            for (int64_t i = 0; i < length; i++) residual[start + i] = x[i] - decoded[i];
+        }
+}
+PUBLIC(mt_add_and_pack_bits,
+       (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values,
+        float *residual, float gain, float decay, float scale),
+       (messages, rows, stride, count, values, residual, gain, decay, scale))
+
 /* Writes the sum of block `block` of all messages to `into`, without the padding of a short one. */
 INLINE void sum_bits(const uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
                      int64_t scaled, int64_t block, float *restrict into)

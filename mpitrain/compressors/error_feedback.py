@@ -19,6 +19,7 @@ from torch import Tensor
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, traits_of
+from mpitrain.compressors.sign_bits import talk_with_residual
 from mpitrain.compressors.sweeps import in_cache, sweep
 from mpitrain.errors import ResultWarning
 from mpitrain.utils import flatten
@@ -71,7 +72,10 @@ class ErrorFeedback:
         (previous, residual, decay), step = spans, context.turn
         unused = [slice(segment.begin, segment.end) for segment in segments if not segment.used]
         postponed = [(where, previous[where] * decay) for where in unused]
-        if decay == 1:
+        can_fuse = previous is residual and not unused and exchange == compressor.talk
+        if can_fuse and (talk := talk_with_residual(compressor, values, decay, context.scale)):
+            exchange = talk
+        elif decay == 1:
             values.add_(previous, alpha=context.scale)
         else:
             sweep(_add_decayed, values, previous, decay, float(context.scale))

@@ -15,6 +15,7 @@ from torch import Tensor
 from mpitrain.utils.native import load_library
 
 _ROWS = [c_void_p, c_int64, c_int64, c_int64, c_void_p]  # messages, rows, stride, count, values
+_SWEEP = [c_int64, c_int64, c_void_p, c_void_p]  # count, bf16, two arrays
 _FUNCTIONS = {
     "mt_pack_bf16": _ROWS,
     "mt_pack_power": [*_ROWS, c_void_p],
@@ -34,12 +35,24 @@ _FUNCTIONS = {
     "mt_pack_sparse": [*[c_void_p] * 4, *[c_int64] * 4],
     "mt_sum_sparse": [*_ROWS, *[c_int64] * 4],
 }
+_FMA_FUNCTIONS = {  # an older library lacks them; see `fma_kernel`
+    "mt_add_and_pack_bits": [*_ROWS, c_void_p, *[c_float] * 3],
+    "mt_pack_mean_bits": [*_ROWS, c_void_p, c_float, c_float],
+    "mt_swap_delta": _SWEEP,
+    "mt_outer_step": [*_SWEEP, c_void_p, c_float, c_float, c_int64],
+    "mt_add_decayed": [*_SWEEP, c_float, c_float],
+}
 
 
 @cache
 def library() -> CDLL | None:
     """Return the library, or None if it is not built or lacks a kernel."""
-    return load_library((name, None, argtypes) for name, argtypes in _FUNCTIONS.items())[0]
+    kernels: CDLL | None
+    kernels, _ = load_library((name, None, argtypes) for name, argtypes in _FUNCTIONS.items())
+    for name, argtypes in _FMA_FUNCTIONS.items():
+        if kernel := getattr(kernels, name, None):
+            kernel.restype, kernel.argtypes = None, argtypes
+    return kernels
 
 
 def library_for(values: Tensor) -> CDLL | None:
@@ -48,10 +61,7 @@ def library_for(values: Tensor) -> CDLL | None:
 
 
 def fma_kernel(name: str) -> Callable[..., None] | None:
-    """Return a kernel that uses fused multiply-adds, or None if torch would round otherwise.
-
-    An older library may lack it. It has no declared types, so it takes ctypes values.
-    """
+    """Return one of `_FMA_FUNCTIONS`, or None if it is missing or torch would round otherwise."""
     return getattr(library(), name, None) if _torch_uses_fma() else None
 
 

@@ -10,7 +10,7 @@ Each of the three fields is stored for all blocks before the next begins. The la
 embedding rows at exactly zero, and lets a rank abstain from a vote.
 """
 
-from ctypes import c_float, c_int64, c_void_p
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ClassVar
@@ -23,7 +23,7 @@ from mpitrain.compressors import native
 from mpitrain.compressors.cast import BF16
 from mpitrain.compressors.exchange import cached_bounds, send_from_owners, send_to_owners, two_step
 from mpitrain.compressors.fused import Kernels
-from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
+from mpitrain.compressors.protocol import Codec, ExchangeSteps, RankContext, Residual, Segments
 from mpitrain.compressors.quantizers import BLOCK, pairwise_sum, reseeded, to_blocks
 from mpitrain.compressors.rows import RowCodec, average_rows
 
@@ -118,9 +118,20 @@ class ScaledSigns(SignBits):
     def talk(
         self, codec: Any, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:
+        return self._exchange(self, values, residual, segments, ctx)
+
+    def _exchange(
+        self,
+        sender: Codec,
+        values: Tensor,
+        residual: Residual,
+        segments: Segments,
+        ctx: RankContext,
+    ) -> ExchangeSteps:
+        """`sender` encodes `values` for the owners."""
         bounds = cached_bounds(values.numel(), ctx.size, BLOCK)
         own = slice(bounds[ctx.rank], bounds[ctx.rank + 1])
-        received = yield from send_to_owners(self, values, residual, ctx, bounds)
+        received = yield from send_to_owners(sender, values, residual, ctx, bounds)
         own_residual = None if residual is None else residual[own]  # a timing probe has none
         encode = partial(self._encode_mean, received, values[own], own_residual)
         yield from send_from_owners(self, encode, values, residual, segments, ctx, bounds)
@@ -143,10 +154,7 @@ class ScaledSigns(SignBits):
         if not (native.library_for(residual) and self._keeps_methods_of(ScaledSigns)):
             return False
         if kernel := native.fma_kernel("mt_pack_mean_bits"):
-            shape = map(c_int64, (len(received), received.stride(0), len(residual)))
-            outputs = c_void_p(residual.data_ptr()), c_void_p(message.data_ptr())
-            options = c_float(self.gain), c_float(self.limit)
-            kernel(c_void_p(received.data_ptr()), *shape, *outputs, *options)
+            native.call_rows(kernel, received, residual, message.data_ptr(), self.gain, self.limit)
         return kernel is not None
 
     def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
@@ -185,6 +193,34 @@ class Int1(ScaledSigns):
 
     def _kernels(self) -> Kernels | None:
         return Kernels(torch.uint8, bits=1) if type(self) is Int1 else None
+
+
+@dataclass(frozen=True)
+class _AddingSender(SignBits):
+    """Encodes values + scale * decay * residual as `Int1` does, in one pass of a C kernel."""
+
+    kernel: Callable[..., None]
+    decay: float
+    scale: float
+    scaled = True
+
+    def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
+        options = native.address(residual), Int1.gain, self.decay, self.scale
+        native.call_rows(self.kernel, messages, values, *options)
+
+
+def talk_with_residual(
+    compressor: Any, values: Tensor, decay: float, scale: float
+) -> Callable[..., ExchangeSteps] | None:
+    """Return a `talk` that first adds scale * decay * residual, if a kernel can do so for free.
+
+    A CPU encodes more slowly than it reads memory, so the addition hides behind the encoding.
+    """
+    is_supported = type(compressor) is Int1 and native.library_for(values)
+    if not (is_supported and (kernel := native.fma_kernel("mt_add_and_pack_bits"))):
+        return None
+    sender = _AddingSender(kernel, decay, scale)
+    return lambda _, *arguments: compressor._exchange(sender, *arguments)
 
 
 def _pack(flags: Tensor) -> Tensor:

@@ -7,7 +7,6 @@ plain float32 tensors, and bfloat16 for the first; for all others the function i
 """
 
 from collections.abc import Callable, Sequence
-from ctypes import c_float, c_int64, c_void_p
 from typing import Any
 
 import torch
@@ -69,12 +68,7 @@ def _try_kernel(function: Callable[..., None], arguments: Sequence[Any]) -> bool
     name = function.__name__.lstrip("_")
     if second.is_cpu and (kernel := native.fma_kernel(f"mt_{name}")):
         is_bf16 = first is not None and first.dtype == torch.bfloat16
-        kernel(c_int64(second.numel()), c_int64(is_bf16), *map(_to_c, arguments))
+        values = (x.data_ptr() if isinstance(x, Tensor) else x for x in arguments)
+        kernel(second.numel(), is_bf16, *values)
         return True
     return False
-
-
-def _to_c(argument: Argument) -> c_void_p | c_int64 | c_float:
-    if argument is None or isinstance(argument, Tensor):
-        return c_void_p(native.address(argument))
-    return c_int64(argument) if isinstance(argument, bool) else c_float(argument)

@@ -193,6 +193,11 @@ def test_a_one_bit_exchange_has_the_bits_of_torch(calls, arguments):
     check_exchange(*arguments)
 
 
+def test_the_c_kernel_adds_the_residual_as_it_encodes(calls):
+    check_exchange(mt.Int1(), 2, 600, 0.85, 1.0)
+    assert ("mt_add_decayed" in calls) == (native.library() is None)
+
+
 @pytest.mark.parametrize("codec", [mt.Int1(), mt.EFSign()], ids=repr)
 def test_the_owner_holds_no_copy_of_its_chunk_during_the_all_gather(codec):
     chunk = 37 * 256
