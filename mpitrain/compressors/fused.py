@@ -4,6 +4,7 @@ Each process decides for itself, because the torch code gives the same bits. The
 device only in the check, and when it first sees the padding of a bucket.
 """
 
+from collections.abc import Callable, Hashable
 from functools import cache
 from importlib.util import find_spec
 from typing import Any, NamedTuple
@@ -60,8 +61,6 @@ class Kernels(NamedTuple):
         self._launch("decode", total, messages, len(total), *options)
 
     def _launch(self, name: str, values: Tensor, messages: Tensor, chunk: int, *rest: Any) -> None:
-        from mpitrain.compressors import triton_kernels
-
         if not len(values):
             return
         rows, remainder = divmod(len(values), chunk)
@@ -69,12 +68,19 @@ class Kernels(NamedTuple):
         # The first view raises for a misaligned row, on which a kernel would end the process.
         messages = messages.view(torch.float32).view(self.dtype)
         arguments = values, messages, len(values), chunk, messages.stride(0), *rest
-        kernel = getattr(triton_kernels, name)[(programs,)]
-        with torch.cuda.device_of(values):
-            kernel(*arguments, num_warps=1, enable_fp_fusion=False)
+        launch(name, programs, values, arguments)
 
 
-_usable: dict[tuple[Kernels, torch.device, torch.dtype], bool] = {}
+def launch(name: str, programs: int, like: Tensor, arguments: tuple[Any, ...]) -> None:
+    """Launch a kernel of `triton_kernels` on the current stream of the device of `like`."""
+    from mpitrain.compressors import triton_kernels
+
+    kernel = getattr(triton_kernels, name)[(programs,)]
+    with torch.cuda.device_of(like):
+        kernel(*arguments, num_warps=1, enable_fp_fusion=False)
+
+
+_usable: dict[Hashable, bool] = {}
 
 
 def supports(values: Tensor, messages: Tensor | None, residual: Residual) -> bool:
@@ -90,28 +96,37 @@ def supports(values: Tensor, messages: Tensor | None, residual: Residual) -> boo
 
 def is_usable(kernels: Kernels, codec: Any, values: Tensor) -> bool:
     """Return whether `codec` may use its `kernels` for these values. The first call checks them."""
-    key = kernels, values.device, values.dtype
+    device, dtype = values.device, values.dtype
+
+    def compare() -> None:
+        _compare(codec, kernels, sample().to(device, dtype))
+
+    return check_once((kernels, device, dtype), codec, device, compare)
+
+
+def check_once(key: Hashable, user: Any, device: torch.device, compare: Callable[[], None]) -> bool:
+    """Return whether `compare` passed when `key` was first seen. A failure names their `user`."""
     if key not in _usable:  # after one failure, nothing more is compiled or reported
-        _usable[key] = all(_usable.values()) and _passes(codec, *key)
+        _usable[key] = all(_usable.values()) and _passes(user, device, compare)
     return _usable[key]
 
 
-def _passes(codec: Any, kernels: Kernels, device: torch.device, dtype: torch.dtype) -> bool:
+def _passes(user: Any, device: torch.device, compare: Callable[[], None]) -> bool:
     try:
         if not config.environment().triton or find_spec("triton") is None:
             return False
-        _compare(codec, kernels, _sample().to(device, dtype))
+        compare()
     except Exception as error:
         cause = str(error).strip().rpartition("\n")[2]
         get_logger(__name__).warning(
-            f"mpitrain: {codec!r} uses torch operations on {device}, because its Triton kernels "
+            f"mpitrain: {user!r} uses torch operations on {device}, because its Triton kernels "
             f"failed ({type(error).__name__}: {cause}); MPITRAIN_TRITON=0 hides this note"
         )
         return False
     return True
 
 
-def _sample() -> Tensor:
+def sample() -> Tensor:
     """Return two chunks of 4 blocks and a short one, with denormals, ties and non-finite values."""
     generator = torch.Generator().manual_seed(0)
     blocks = torch.randn(9, BLOCK, generator=generator, dtype=torch.float32, device="cpu")
@@ -135,20 +150,20 @@ def _compare(codec: Any, kernels: Kernels, values: Tensor) -> None:
         codec.encode_rows(part[None], expected[row, None], error[None], its_seeds)
         pair = codec._decode(torch.stack([messages[row], expected[row]]), len(part)).float()
         # The integers of a non-finite block are undefined, so it may be infinite or NaN.
-        _expect_equal("encode", *pair.where(pair.isfinite(), torch.nan))
+        expect_equal("encode", *pair.where(pair.isfinite(), torch.nan))
         rows.append(pair[0])
-    _expect_equal("the residual", residual + 0.0, its_residual + 0.0)  # zeros may differ in sign
+    expect_equal("the residual", residual + 0.0, its_residual + 0.0)  # zeros may differ in sign
 
     decoded = torch.ones_like(values)
     its_decoded = torch.cat(rows)
     kernels.decode(messages, decoded, chunk, ((3, 9), (1000, 1030)), 0)
     its_decoded[3:9] = its_decoded[1000:1030] = 0
-    _expect_equal("decode", decoded, its_decoded)
+    expect_equal("decode", decoded, its_decoded)
     kernels.sum(messages[:2], decoded[:chunk], 3)
-    _expect_equal("the sum", decoded[:chunk], divide_(rows[0] + rows[1], 3))
+    expect_equal("the sum", decoded[:chunk], divide_(rows[0] + rows[1], 3))
 
 
-def _expect_equal(what: str, actual: Tensor, expected: Tensor) -> None:
+def expect_equal(what: str, actual: Tensor, expected: Tensor) -> None:
     expected = expected.to(actual.dtype)
     equal = (actual == expected) & (actual.signbit() == expected.signbit())
     if not (equal | actual.isnan() & expected.isnan()).all():

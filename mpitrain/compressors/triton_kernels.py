@@ -95,11 +95,7 @@ def decode(
     BITS: tl.constexpr,
 ) -> None:
     row, block, blocks, start, mask = _locate(count, chunk)
-    total = _decode_block(messages + row * stride, block, blocks, mask, BITS)
-    term = row + 1
-    while term < row + terms:
-        total += _decode_block(messages + term * stride, block, blocks, mask, BITS)
-        term += 1
+    total = _sum_block(messages + row * stride, stride, terms, block, blocks, mask, BITS)
     if divisor > 1:
         total = _divide(total, divisor)
     total = _zero_gaps(total, offset + start, gaps, last_gap)
@@ -114,6 +110,24 @@ def _locate(count: tl.tensor, chunk: tl.tensor) -> Any:
     length = tl.minimum(chunk, count - row * chunk)
     mask = tl.arange(0, BLOCK) < length - block * BLOCK
     return row, block, (length + BLOCK - 1) // BLOCK, row * chunk + block * BLOCK, mask
+
+
+@triton.jit
+def _sum_block(
+    messages: tl.tensor,
+    stride: tl.tensor,
+    terms: tl.tensor,
+    block: tl.tensor,
+    blocks: tl.tensor,
+    mask: tl.tensor,
+    BITS: tl.constexpr,
+) -> tl.tensor:
+    total = _decode_block(messages, block, blocks, mask, BITS)
+    term = terms * 0 + 1
+    while term < terms:
+        total += _decode_block(messages + term * stride, block, blocks, mask, BITS)
+        term += 1
+    return total
 
 
 @triton.jit
