@@ -60,6 +60,11 @@ class Kernels(NamedTuple):
         options = len(messages), divisor, _gap_table((), total.device), 0, 0, self.bits
         self._launch("decode", total, messages, len(total), *options)
 
+    def encode_mean(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
+        """Do the work of an `Int1` chunk's owner; see `ScaledSigns._encode_mean`."""
+        options = message, len(received), 1 / len(received)
+        self._launch("encode_mean", residual, received, len(residual), *options)
+
     def _launch(self, name: str, values: Tensor, messages: Tensor, chunk: int, *rest: Any) -> None:
         if not len(values):
             return
@@ -161,6 +166,18 @@ def _compare(codec: Any, kernels: Kernels, values: Tensor) -> None:
     expect_equal("decode", decoded, its_decoded)
     kernels.sum(messages[:2], decoded[:chunk], 3)
     expect_equal("the sum", decoded[:chunk], divide_(rows[0] + rows[1], 3))
+    if kernels.bits == 1:
+        _compare_mean(codec, kernels, messages[[0, 1, 0]], values[:chunk].float() / 7)
+
+
+def _compare_mean(codec: Any, kernels: Kernels, received: Tensor, residual: Tensor) -> None:
+    first, second, third = codec._decode(received, len(residual))
+    mean = divide_(first + second + third, 3).add_(residual, alpha=1 / 3)
+    messages, error = torch.zeros_like(received[:2]), torch.empty_like(mean)
+    codec.encode_rows(mean[None], messages[1:], error[None], None)
+    kernels.encode_mean(received, residual, messages[0])
+    expect_equal("the mean", *codec._decode(messages, len(mean)))
+    expect_equal("the mean's residual", residual, error * 3)
 
 
 def expect_equal(what: str, actual: Tensor, expected: Tensor) -> None:

@@ -25,7 +25,7 @@ from mpitrain.compressors.exchange import cached_bounds, send_from_owners, send_
 from mpitrain.compressors.fused import Kernels
 from mpitrain.compressors.protocol import Codec, ExchangeSteps, RankContext, Residual, Segments
 from mpitrain.compressors.quantizers import BLOCK, pairwise_sum, reseeded, to_blocks
-from mpitrain.compressors.rows import RowCodec, average_rows
+from mpitrain.compressors.rows import RowCodec, average_rows, kernels_for
 
 GROUPS, GROUP = 8, BLOCK // 8  # a block has 8 groups of 32 values
 
@@ -151,6 +151,9 @@ class ScaledSigns(SignBits):
             residual.mul_(size)
 
     def _try_mean_kernel(self, received: Tensor, residual: Tensor, message: Tensor) -> bool:
+        if residual.dtype == torch.float32 and (kernels := kernels_for(self, residual, received)):
+            kernels.encode_mean(received, residual, message)
+            return True
         if not (native.library_for(residual) and self._keeps_methods_of(ScaledSigns)):
             return False
         if kernel := native.fma_kernel("mt_pack_mean_bits"):

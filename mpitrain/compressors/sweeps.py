@@ -66,9 +66,50 @@ def _same_order(a: Tensor, b: Tensor) -> bool:
 def _try_kernel(function: Callable[..., None], arguments: Sequence[Any]) -> bool:
     first, second, *_ = arguments
     name = function.__name__.lstrip("_")
+    if second.device.type == fused.DEVICE_TYPE:
+        if is_usable := _has_triton_kernel(function, name, arguments):
+            _launch(name, arguments)
+        return is_usable
     if second.is_cpu and (kernel := native.fma_kernel(f"mt_{name}")):
         is_bf16 = first is not None and first.dtype == torch.bfloat16
         values = (x.data_ptr() if isinstance(x, Tensor) else x for x in arguments)
         kernel(second.numel(), is_bf16, *values)
         return True
     return False
+
+
+def _has_triton_kernel(function: Callable[..., None], name: str, arguments: Sequence[Any]) -> bool:
+    """Each combination of dtypes, Nones and booleans has its own binary, which is checked once."""
+    kinds = tuple(x.dtype if isinstance(x, Tensor) else _kind_of(x) for x in arguments)
+    device, count = arguments[1].device, arguments[1].numel()
+
+    def compare() -> None:
+        actual, expected = _samples(kinds, device), _samples(kinds, device)
+        _launch(name, actual)
+        function(*expected)
+        for pair in zip(actual, expected, strict=True):
+            if isinstance(pair[0], Tensor):
+                fused.expect_equal(name, *pair)
+
+    key = name, kinds, device
+    return 0 < count <= fused.MAX_COUNT and fused.check_once(key, name, device, compare)
+
+
+def _kind_of(option: float | bool | None) -> object:
+    return float if isinstance(option, float) else option
+
+
+def _samples(kinds: Sequence[object], device: torch.device) -> list[Any]:
+    """Return arguments of these kinds, with products that are inexact."""
+    samples: list[Any] = []
+    for position, kind in enumerate(kinds):
+        if isinstance(kind, torch.dtype):
+            samples.append(fused.sample().roll(position).to(device, kind))
+        else:
+            samples.append(0.9**position if kind is float else kind)
+    return samples
+
+
+def _launch(name: str, arguments: Sequence[Any]) -> None:
+    count = arguments[1].numel()
+    fused.launch(name, -(-count // fused.BLOCK), arguments[1], (count, *arguments))

@@ -4,6 +4,8 @@ They follow the contract of native/codes.h. `count` values are split into chunks
 which the last may be shorter. Each chunk has a row of `messages`, `stride` elements after the one
 before. A program handles one block of a chunk. With 16 bits, `messages` has the dtype of the cast.
 With 1 bit, it has the format of `sign_bits`.
+
+The kernels of `sweeps` are here too. They follow native/sweeps.c, and have neither chunks nor rows.
 """
 
 import inspect
@@ -100,6 +102,80 @@ def decode(
         total = _divide(total, divisor)
     total = _zero_gaps(total, offset + start, gaps, last_gap)
     tl.store(values + start + tl.arange(0, BLOCK), _narrow(total, values.dtype.element_ty), mask)
+
+
+@_kernel
+def encode_mean(
+    residual: tl.tensor,
+    received: tl.tensor,
+    count: tl.int64,
+    chunk: tl.int64,  # equal to `count`
+    stride: tl.int64,
+    message: tl.tensor,
+    size: tl.int64,  # rows of `received`
+    share: tl.float32,  # 1 / size
+) -> None:
+    _, block, blocks, start, mask = _locate(count, chunk)
+    index = start + tl.arange(0, BLOCK)
+    total = _sum_block(received, stride, size, block, blocks, mask, 1)
+    mean = _add(_divide(total, size), tl.load(residual + index, mask), share)
+    mean = tl.where(mask, mean, 0.0)
+    error = mean - _encode_signs(mean, message, block, blocks)
+    tl.store(residual + index, error * size.to(tl.float32), mask)
+
+
+@_kernel
+def swap_delta(count: tl.int64, param: tl.tensor, buffer: tl.tensor) -> None:
+    index, mask = _elements(count)
+    anchor = tl.load(buffer + index, mask)
+    tl.store(buffer + index, _widen(tl.load(param + index, mask)) - anchor, mask)
+    tl.store(param + index, _narrow(anchor, param.dtype.element_ty), mask)
+
+
+@_kernel
+def outer_step(
+    count: tl.int64,
+    param: tl.tensor,  # or None
+    buffer: tl.tensor,
+    velocity: tl.tensor,  # or None
+    lr: tl.float32,
+    momentum: tl.float32,
+    NESTEROV: tl.constexpr,
+) -> None:
+    index, mask = _elements(count)
+    x = tl.load(buffer + index, mask)
+    if velocity is not None:
+        v = _add(x, tl.load(velocity + index, mask), momentum)
+        tl.store(velocity + index, v, mask)
+        x = _add(x, v, momentum) if NESTEROV else v
+    x *= lr
+    if param is not None:
+        moved = _narrow(_widen(tl.load(param + index, mask)) + x, param.dtype.element_ty)
+        tl.store(param + index, moved, mask)
+        x = _widen(moved)
+    tl.store(buffer + index, x, mask)
+
+
+@_kernel
+def add_decayed(
+    count: tl.int64, values: tl.tensor, residual: tl.tensor, decay: tl.float32, scale: tl.float32
+) -> None:
+    index, mask = _elements(count)
+    decayed = tl.load(residual + index, mask) * decay
+    x = _add(_widen(tl.load(values + index, mask)), decayed, scale)
+    tl.store(values + index, _narrow(x, values.dtype.element_ty), mask)
+
+
+@triton.jit
+def _elements(count: tl.tensor) -> Any:
+    index = tl.program_id(0).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)
+    return index, index < count
+
+
+@triton.jit
+def _add(x: tl.tensor, y: tl.tensor, alpha: tl.tensor) -> tl.tensor:
+    """Return x + alpha * y, rounded once, as `torch.add` does on a GPU."""
+    return tl.fma(y, tl.full((BLOCK,), alpha, tl.float32), x)
 
 
 @triton.jit

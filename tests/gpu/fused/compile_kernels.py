@@ -8,7 +8,7 @@ import torch
 import triton
 from triton.backends.compiler import GPUTarget
 
-from mpitrain.compressors import TABLE, fused, triton_kernels
+from mpitrain.compressors import TABLE, fused, sweeps, triton_kernels
 
 TARGETS = ("cuda", 80, 32), ("cuda", 90, 32), ("hip", "gfx90a", 64), ("hip", "gfx942", 64)
 # What rounds differently from the CPU. The square root never gets a denormal.
@@ -48,10 +48,33 @@ def launch_all(codec, dtype):
         kernels.sum(messages, values, 2)
 
 
+def launch_round():
+    """Launch five variants of the kernels that only a round uses, varied as in `launch_all`."""
+    codec = TABLE["int1"]()
+    for count, offset, factor in (1, 1, 1.0), (4096, 0, 0.7), (1 << 32, 3, 0.0):
+        wide = torch.empty(offset + count, device="meta")[offset:]
+        narrow = torch.empty(offset + count, dtype=torch.bfloat16, device="meta")[offset:]
+        messages = wide.new_empty(1 + 5 * offset, codec.length(count), dtype=torch.uint8)
+        codec._kernels().encode_mean(messages, wide, messages[-1])
+        sweeps._launch("swap_delta", (narrow, wide))
+        sweeps._launch("outer_step", (narrow, wide, wide, factor, factor, True))
+        sweeps._launch("outer_step", (None, wide, None, factor, factor, False))
+        sweeps._launch("add_decayed", (wide, wide, factor, factor))
+
+
+def check(target, binaries, case, exact=()):
+    for code in (binary.asm for binary in binaries):
+        if target[0] == "cuda":
+            inexact = set(re.findall(INEXACT_PTX, code["ptx"]))
+            assert code["cubin"] and inexact <= set(exact), (target, case, inexact)
+        else:
+            assert code["hsaco"] and "float_denorm_mode_32 3" in code["amdgcn"]
+
+
 def main(cases):
     binaries = set()
-    triton_kernels.encode = Compiler(triton_kernels.encode, binaries)
-    triton_kernels.decode = Compiler(triton_kernels.decode, binaries)
+    for name in "encode", "decode", "encode_mean", "swap_delta", "outer_step", "add_decayed":
+        setattr(triton_kernels, name, Compiler(getattr(triton_kernels, name), binaries))
     for target in TARGETS:
         select(GPUTarget(*target))
         for case in cases:
@@ -59,12 +82,11 @@ def main(cases):
             binaries.clear()
             launch_all(TABLE[name](), getattr(torch, dtype))
             assert len(binaries) == 2, (target, case, len(binaries))
-            for code in (binary.asm for binary in binaries):
-                if target[0] == "cuda":
-                    inexact = set(re.findall(INEXACT_PTX, code["ptx"]))
-                    assert code["cubin"] and not inexact, (target, case, inexact)
-                else:
-                    assert code["hsaco"] and "float_denorm_mode_32 3" in code["amdgcn"]
+            check(target, binaries, case)
+        binaries.clear()
+        launch_round()
+        assert len(binaries) == 5, (target, len(binaries))
+        check(target, binaries, "a round", exact=["fma.rn.f32"])
         print(target[1])
 
 

@@ -1,5 +1,6 @@
 """The Triton kernels: interpreted on CPU tensors, and compiled for GPUs. `tests/run.py triton`."""
 
+import ctypes
 import os
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import numpy
 import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -33,6 +35,7 @@ from mpitrain.compressors.stats import Meter
 from mpitrain.gradients.arena import Arena
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from tests.pure.compressors.test_compressors import meaned, normal
+from tests.pure.synchronizers import test_kernels as rounds
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # numpy's, in the interpreter
 NAMES = "bf16", "fp16", "int8", "int4", "int1", "qsgd", "terngrad", "sign", "ef_sign"
@@ -45,6 +48,17 @@ def interpreter(monkeypatch):
     monkeypatch.setenv("TRITON_INTERPRET", "1")
     monkeypatch.setenv("MPITRAIN_TRITON", "1")
     assert native.library()
+    from triton.runtime import interpreter
+
+    def create_fma(_, x, y, z):  # its own rounds the product
+        return interpreter.TensorHandle(exact_fma(x.data, y.data, z.data), z.dtype.scalar)
+
+    monkeypatch.setattr(interpreter.InterpreterBuilder, "create_fma", create_fma)
+
+
+def exact_fma(*arrays):
+    fmaf = ctypes.CFUNCTYPE(*[ctypes.c_float] * 4)(("fmaf", ctypes.CDLL("libm.so.6")))
+    return numpy.vectorize(fmaf, otypes=[numpy.float32])(*(x.astype(object) for x in arrays))
 
 
 @pytest.fixture
@@ -124,6 +138,47 @@ def test_an_exchange_has_the_bits_of_the_c_kernels(name, dtype, size, count):
     assert_same_bits(values, expected)
     if codec.feedback:
         assert_same_bits(residual, its_residual)
+
+
+@pytest.fixture
+def launches(first_use, monkeypatch, caplog):
+    """List the kernels that run. No check may fail."""
+    names, launch = [], fused.launch
+    monkeypatch.setattr(native, "library", lambda: None)
+    monkeypatch.setattr(fused, "launch", lambda name, *x: names.append(name) or launch(name, *x))
+    yield names
+    assert all(fused._usable.values()), caplog.get_records("call")
+
+
+@each_dtype
+def test_the_sweeps_of_a_round_have_the_bits_of_torch(dtype, launches):
+    param, anchor = rounds.hard_values(2)
+    rounds.check_swap(param.to(dtype), anchor)
+    for options in rounds.STEPS:
+        param, delta, velocity = rounds.hard_values(3)
+        rounds.check_step(param.to(dtype), delta, velocity, *options)
+    rounds.check_step(None, *rounds.hard_values(2), *rounds.STEPS[3])
+    rounds.check_swap(*torch.ones(2, 0))
+    assert launches.count("swap_delta") == 1 + 1  # a check and a call
+    assert launches.count("outer_step") == 4 + 6
+
+
+def test_a_one_bit_exchange_with_feedback_takes_four_kernels(launches):
+    rounds.check_exchange(TABLE["int1"](), 3, 1100, 0.85, 1 / 3, unused=100)
+    launches.clear()
+    rounds.check_exchange(TABLE["int1"](), 3, 1300, 0.85, 1 / 3)
+    assert sorted(launches) == sorted(["add_decayed", "encode", "encode_mean", "decode"] * 3)
+
+
+@pytest.mark.parametrize("what", ["outer_step", "the mean"])
+def test_a_kernel_that_rounds_twice_is_not_used(what, first_use, monkeypatch, caplog):
+    monkeypatch.setitem(globals(), "exact_fma", lambda x, y, z: x * y + z)
+    if what == "outer_step":
+        rounds.check_step(*rounds.hard_values(3), *rounds.STEPS[3])
+    else:
+        rounds.check_exchange(TABLE["int1"](), 3, 1100, 1.0, 1.0)
+    (note,) = caplog.messages
+    assert what in note and "differs from torch's" in note
 
 
 def test_many_rows_are_averaged_in_rank_order():
