@@ -62,11 +62,13 @@ PUBLIC(mt_outer_step,
        (count, bf16, param, buffer, velocity, lr, momentum, nesterov))
 
 INLINE void mt_add_decayed_any(int64_t count, int64_t bf16, void *restrict values,
-                               const float *restrict residual, float decay, float scale)
+                               float *restrict residual, float decay, float scale)
 {
-    for (int64_t i = 0; i < count; i++)
-        store(values, i, bf16, fmaf(scale, residual[i] * decay, load(values, i, bf16)));
+    for (int64_t i = 0; i < count; i++) {
+        residual[i] *= decay;
+        store(values, i, bf16, fmaf(scale, residual[i], load(values, i, bf16)));
+    }
 }
 PUBLIC(mt_add_decayed,
-       (int64_t count, int64_t bf16, void *values, const float *residual, float decay, float scale),
+       (int64_t count, int64_t bf16, void *values, float *residual, float decay, float scale),
        (count, bf16, values, residual, decay, scale))

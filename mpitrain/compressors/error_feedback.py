@@ -20,7 +20,7 @@ from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, traits_of
 from mpitrain.compressors.sign_bits import talk_with_residual
-from mpitrain.compressors.sweeps import in_cache, sweep
+from mpitrain.compressors.sweeps import sweep
 from mpitrain.errors import ResultWarning
 from mpitrain.utils import flatten
 from mpitrain.utils.user_code import warn
@@ -110,8 +110,8 @@ class ErrorFeedback:
 
 
 def _add_decayed(values: Tensor, residual: Tensor, decay: float, scale: float) -> None:
-    for part, its_residual in zip(in_cache(values), in_cache(residual), strict=True):
-        part.add_(its_residual * decay, alpha=scale)
+    residual.mul_(decay)
+    values.add_(residual, alpha=scale)
 
 
 def has_feedback(kind: Kind) -> bool:

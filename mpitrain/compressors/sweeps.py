@@ -14,7 +14,6 @@ from torch import Tensor
 
 from mpitrain.compressors import fused, native
 
-CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
 Argument = Tensor | float | bool | None
 
 
@@ -27,13 +26,6 @@ def sweep(
         function(first, second, *rest)
     elif first is not None:  # autograd must notice that a saved parameter has changed
         torch.autograd.graph.increment_version(first)
-
-
-def in_cache(tensor: Tensor) -> Sequence[Tensor]:
-    """Split a large CPU tensor by rows, so that the temporaries of a torch function are small."""
-    if tensor.numel() <= CACHE_CHUNK or not tensor.is_cpu:
-        return (tensor,)
-    return tensor.split(max(1, CACHE_CHUNK * len(tensor) // tensor.numel()))
 
 
 def _supports(first: Tensor | None, second: Tensor, rest: Sequence[Argument]) -> bool:

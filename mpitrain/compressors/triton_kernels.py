@@ -162,6 +162,7 @@ def add_decayed(
 ) -> None:
     index, mask = _elements(count)
     decayed = tl.load(residual + index, mask) * decay
+    tl.store(residual + index, decayed, mask)
     x = _add(_widen(tl.load(values + index, mask)), decayed, scale)
     tl.store(values + index, _narrow(x, values.dtype.element_ty), mask)
 

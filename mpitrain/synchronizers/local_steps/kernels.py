@@ -5,13 +5,16 @@ delta during the exchange; see `replica`. The buffer has the parameter's shape, 
 and no gaps in memory. The private torch functions define the bits; see `sweep` for their kernels.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from mpitrain.compressors.sweeps import in_cache, sweep
+from mpitrain.compressors.sweeps import sweep
 from mpitrain.gradients.arena import flat_view
+
+CACHE_CHUNK = 1 << 17  # elements of which three copies stay in a CPU's cache
 
 
 class OuterStep(NamedTuple):
@@ -44,7 +47,7 @@ def _take(step: OuterStep, param: Tensor | None, buffer: Tensor) -> None:
 
 
 def _swap_delta(param: Tensor, buffer: Tensor) -> None:
-    for values, anchor in zip(in_cache(param), in_cache(buffer), strict=True):
+    for values, anchor in zip(_in_cache(param), _in_cache(buffer), strict=True):
         delta = values - anchor
         values.copy_(anchor)
         anchor.copy_(delta)
@@ -70,3 +73,10 @@ def _outer_step(
     if param is not None:
         param.add_(buffer)
         buffer.copy_(param)
+
+
+def _in_cache(tensor: Tensor) -> Sequence[Tensor]:
+    """Split a large CPU tensor by rows."""
+    if tensor.numel() <= CACHE_CHUNK or not tensor.is_cpu:
+        return (tensor,)
+    return tensor.split(max(1, CACHE_CHUNK * len(tensor) // tensor.numel()))

@@ -89,7 +89,9 @@ def test_a_slice_leaves_its_neighbours_alone(calls):
 
 
 @pytest.mark.parametrize("kind", ["transposed", "both transposed", "gaps", "float16", "subclass"])
-def test_other_tensors_get_the_same_result(kind):
+def test_other_tensors_get_the_same_result(kind, monkeypatch):
+    monkeypatch.setattr("mpitrain.synchronizers.local_steps.kernels.CACHE_CHUNK", 25)
+
     class Logged(torch.Tensor):
         @classmethod
         def __torch_function__(cls, function, types, args=(), kwargs=None):

@@ -16,7 +16,7 @@ from mpitrain.synchronizers.local_steps import shards
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
     monkeypatch.setattr(shards, "PART_BYTES", 320)
-    monkeypatch.setattr("mpitrain.compressors.sweeps.CACHE_CHUNK", 50)
+    monkeypatch.setattr("mpitrain.synchronizers.local_steps.kernels.CACHE_CHUNK", 50)
 
 
 def network():
