@@ -85,7 +85,8 @@ def launch(name: str, programs: int, like: Tensor, arguments: tuple[Any, ...]) -
         kernel(*arguments, num_warps=1, enable_fp_fusion=False)
 
 
-_usable: dict[Hashable, bool] = {}
+CheckKey = tuple[Hashable, ...]  # begins with the `Kernels`, or with the name of a sweep
+_usable: dict[CheckKey, bool] = {}
 
 
 def supports(values: Tensor, messages: Tensor | None, residual: Residual) -> bool:
@@ -109,7 +110,7 @@ def is_usable(kernels: Kernels, codec: Any, values: Tensor) -> bool:
     return check_once((kernels, device, dtype), codec, device, compare)
 
 
-def check_once(key: Hashable, user: Any, device: torch.device, compare: Callable[[], None]) -> bool:
+def check_once(key: CheckKey, user: Any, device: torch.device, compare: Callable[[], None]) -> bool:
     """Return whether `compare` passed when `key` was first seen. A failure names their `user`."""
     if key not in _usable:  # after one failure, nothing more is compiled or reported
         _usable[key] = all(_usable.values()) and _passes(user, device, compare)

@@ -92,6 +92,8 @@ def check_triton(comm: Any) -> Result:
 
 
 def _name_of(kernels: Any) -> str:
+    if isinstance(kernels, str):  # of a sweep
+        return kernels
     if kernels.dtype.is_floating_point:
         return str(kernels.dtype).removeprefix("torch.")
     return f"int{kernels.bits}"

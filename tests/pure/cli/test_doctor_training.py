@@ -105,13 +105,14 @@ def test_comparing_the_ranks_has_a_deadline(monkeypatch):
 @pytest.mark.parametrize(
     ("usable", "expected"),
     [
-        ([True, True], "PASS the kernels of int1, int8 were used"),
+        ([True] * 3, "PASS the kernels of int1, int8, outer_step were used"),
         ([True, False], "FAIL the kernels of int1 failed on rank 1"),
         ([], "SKIP"),
     ],
 )
 def test_the_triton_kernels_must_work_on_every_rank(monkeypatch, usable, expected):
     keys = [(codec._kernels(), "cuda:0", torch.float32) for codec in (Int8(), Int1())]
+    keys.append(("outer_step", (), "cuda:0"))
     monkeypatch.setattr(fused, "_usable", dict(zip(keys, usable, strict=False)))
     monkeypatch.setattr(training_trial, "find_spec", lambda name: True)
     comm = SimpleNamespace(device=torch.device("cuda"), all_gather_object=lambda own: [[], own])
