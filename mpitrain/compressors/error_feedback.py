@@ -9,7 +9,7 @@ A further pass of the same step continues from the pending values, and `discard`
 Methods do not communicate unless they say so.
 """
 
-from collections import ChainMap
+from collections import ChainMap, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -23,6 +23,7 @@ from mpitrain.compressors.sign_bits import talk_with_residual
 from mpitrain.compressors.sweeps import sweep
 from mpitrain.errors import ResultWarning
 from mpitrain.utils import flatten
+from mpitrain.utils.gpu_streams import HostCopy
 from mpitrain.utils.user_code import warn
 
 STEPS_KEY = ":turn"  # stored key of the step count; the colon sets it off from parameter names
@@ -58,6 +59,7 @@ class ErrorFeedback:
 
     def __init__(self) -> None:
         self._scores: dict[Compressor, int] = {}
+        self._unread: deque[tuple[int, Compressor, HostCopy]] = deque()  # step, and its two norms
 
     def run(
         self,
@@ -86,12 +88,20 @@ class ErrorFeedback:
         norm = torch.linalg.vector_norm(values) if check else None
         yield from exchange(compressor, values, residual, segments, context)
         if norm is not None:
-            residual_norm = float(torch.linalg.vector_norm(residual))
-            self._check_growth(compressor, float(norm), residual_norm, context.rank)
+            self._check_earlier_steps(context)
+            norms = torch.stack([norm, torch.linalg.vector_norm(residual)])
+            self._unread.append((step, compressor, HostCopy(norms)))
         if context.scale != 1:
             residual.div_(context.scale)
         for where, rest in postponed:
             residual[where].add_(rest)
+
+    def _check_earlier_steps(self, context: RankContext) -> None:
+        """Reading the norms of the current step would make the host wait for a GPU."""
+        while self._unread and self._unread[0][0] != context.turn:
+            _, compressor, norms = self._unread.popleft()
+            norm, residual_norm = norms.result().tolist()
+            self._check_growth(compressor, norm, residual_norm, context.rank)
 
     def _check_growth(
         self, compressor: Compressor, norm: float, residual: float, rank: int

@@ -66,6 +66,12 @@ def test_with_nccl_a_step_never_waits_for_the_gpu(comm, device, counters, monkey
 
 
 @pytest.mark.parametrize("device", ["by_nccl"], indirect=True)
+def test_with_nccl_the_residuals_check_never_waits(comm, device, counters, monkeypatch):
+    monkeypatch.setattr("mpitrain.compressors.error_feedback.EARLY_CHECK_STEPS", 1)
+    assert count_waits(comm, device, counters, monkeypatch, compressor="ef_sign")[0] == 0
+
+
+@pytest.mark.parametrize("device", ["by_nccl"], indirect=True)
 @pytest.mark.parametrize("overlap", [False, True])
 def test_with_nccl_a_round_never_waits_for_the_gpu(comm, device, counters, monkeypatch, overlap):
     net, method = counted_steps.with_batch_norm(device.where), mt.OneBitDiLoCo(2, overlap)
