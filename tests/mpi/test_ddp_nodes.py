@@ -4,6 +4,7 @@ import random
 import time
 from datetime import timedelta
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 import mpitrain as mt
 from mpitrain.comm.process_group import comm_of
 from mpitrain.gradients import arena
+from mpitrain.optim.method import strategy
 
 pytestmark = [pytest.mark.mpi(min_size=4), pytest.mark.four_ranks]
 SHAPES = (64, 128), (16, 16), (33, 61), (24, 32), (48, 64)
@@ -111,6 +113,35 @@ def test_local_steps_compress_the_delta_of_each_node(on_nodes, delay):
     state.synchronize()
     for weight in model.parameters():
         assert weight.equal(-bf16_between(nodes, 0, weight.shape))
+
+
+@pytest.mark.parametrize("nodes, backend", [((0, 1, 0, 1), "gloo"), ((0, 0, 0, 1), "mpitrain")])
+def test_divided_state_resumes_with_the_bits_of_undivided(on_nodes, monkeypatch, nodes, backend):
+    group = on_nodes(nodes, backend)
+    if group is None:
+        return
+
+    def train(steps, directory):
+        model = DistributedDataParallel(Model(), process_group=group)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
+        state = mt.register_synchronizer(model, optimizer, mt.OneBitDiLoCo(2, between="nodes"))
+        parts = {"model": model, "optimizer": optimizer, "state": {"method": state}}
+        with mt.Checkpoints(directory, comm=state.comm) as checkpoints:
+            for step in range(checkpoints.load(**parts) or 0, steps):
+                optimizer.zero_grad()
+                model(group.rank(), step).backward()
+                optimizer.step()
+            checkpoints.save(steps, **parts)
+        return list(model.parameters()), state.full_state_dict()["kept"]
+
+    comm = comm_of(group)
+    with TemporaryDirectory() as own:
+        folder = Path(comm.broadcast_object(own))
+        divided = [train(steps, folder / "divided") for steps in (2, 5)]
+        monkeypatch.setattr(strategy, "can_divide", lambda *_: False)
+        undivided = [train(steps, folder / "undivided") for steps in (2, 5)]
+        comm.barrier()
+    torch.testing.assert_close(divided, undivided, rtol=0, atol=0)
 
 
 def test_dense_buckets_have_memory_only_in_flight(on_nodes, monkeypatch):

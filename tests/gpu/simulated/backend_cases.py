@@ -165,11 +165,12 @@ def methods_for_several_nodes_match_the_cpu():
                 optimizer.zero_grad()
                 model(batch).square().mean().backward()
                 optimizer.step()
-                if options.get("compressor") == "int4":
+                if options.get("compressor") in ("int4", "int1"):
                     optimizer.full_state_dict()
         return model.weight.detach().cpu()
 
-    for options in {"compressor": "int8"}, {"synchronizer": mt.DiLoCo(2, between="nodes")}:
+    divided = {"synchronizer": mt.DiLoCo(2, between="nodes")}
+    for options in {"compressor": "int8"}, divided, {**divided, "compressor": "int1"}:
         torch.testing.assert_close(train("cuda", **options), train("cpu", **options))
     with overlap.gpu_collectives() as calls:  # one rank has no shard, and so no residuals
         result = train("cuda", compressor="int4")

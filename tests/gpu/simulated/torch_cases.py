@@ -153,6 +153,8 @@ def nodes_reduce_scatter_and_save_as_over_gloo():
                 result = train_ddp("cuda", *method, group=nccl)
             overlap.assert_ordered_with_reduce_scatter(calls)
             assert_close(result, train_ddp("cpu", *method, group=gloo))
+        divided = None, mt.OneBitDiLoCo(2, between="nodes"), 2
+        assert_close(train_ddp("cuda", *divided, nccl), train_ddp("cpu", *divided, gloo))
     model = DistributedDataParallel(torch.nn.Linear(51, 35).bfloat16().cuda(), process_group=nccl)
     mt.register_compression(model, "int8")
     with overlap.gpu_collectives() as calls:  # the shards differ in length
