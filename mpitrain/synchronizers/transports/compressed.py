@@ -198,7 +198,10 @@ class CompressedTransport:
         inference = torch.is_inference_mode_enabled()
         exchange = partial(run_whole, steps, channel.direct, self._meter, part.what, inference)
         residuals = [state.spans.previous, state.spans.residual] if state.spans else []
-        return channel.enqueue(exchange, [span, *residuals], part.what)
+        tensors = [span, *residuals]
+        if hierarchy and hierarchy.divided:  # the ranks compare the first's length; shards differ
+            tensors.insert(0, span[:0])
+        return channel.enqueue(exchange, tensors, part.what)
 
     def _state(self, compressor: Compressor, part: Part) -> BucketState:
         notes, held = self.residuals.state.for_param, self.residuals.unsent
