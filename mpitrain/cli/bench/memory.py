@@ -100,7 +100,8 @@ def main(argv: list[str]) -> int:
     prepare_process()
     _start_process_groups(args, comm)
     small = argparse.Namespace(**{**vars(args), "layers": 1, "width": 64})
-    measure(ALONE, small, PeakMeter(comm, 1))  # loads the code that is imported late
+    for method in args.methods:  # loads the code that is imported late
+        measure(method, small, PeakMeter(comm, 1))
     with torch.device("meta"):
         outline = MODELS[args.model].build(args.layers, args.width)
     meter = PeakMeter(comm, sum(param.nbytes for param in outline.parameters()))

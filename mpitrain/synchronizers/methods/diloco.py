@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from mpitrain._compat import renamed_members
+from mpitrain.comm.metered import metered
 from mpitrain.gradients.arena import flat_view
 from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.state import DividedMomentum
@@ -131,7 +132,7 @@ class OuterSGD(OuterUpdate):
         self._velocity: OuterMomentum | DividedMomentum = (
             DividedMomentum(division)
             if division
-            else OuterMomentum(tools.params, tools.comm, self._shards)
+            else OuterMomentum(tools.params, metered(tools.comm, tools.meter), self._shards)
         )
         if options.momentum:
             tools.register_state(KIND, self._velocity)
