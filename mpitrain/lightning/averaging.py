@@ -62,7 +62,7 @@ class AveragingScope:
         self._own = {}
         self._average(self._derived())
         with rng.preserved():
-            return self._method.full_state_dict()
+            return self._method._state_for_writers()
 
     def synchronize(self) -> None:
         self.close()

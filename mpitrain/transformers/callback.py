@@ -63,7 +63,7 @@ class Callback(TrainerCallback):
         self.stopped_by_loop = False  # should_training_stop was set after a step or an epoch
         self._log_due = False  # other calls of on_log may come on one rank only
         self._metrics_due = 0  # calls of on_evaluate that may still bring the best model's metric
-        self._averaged_at = self._saved_at = -1  # steps
+        self._saved_at = -1  # the step
         self._save_began = 0.0  # includes an evaluation before the save, as a stop would
         self._evaluation, self._overrides = ExitStack(), ExitStack()
         self._generators: Any = None  # as they were before the evaluation that is going on
@@ -136,7 +136,7 @@ class Callback(TrainerCallback):
         if state.global_step and start.saved is None:
             raise UsageError("resume with train(trainer, ...): trainer.train() omits method state")
         self._stopping = self._exits_on_save = self.stopped_by_loop = False
-        self._averaged_at = self._saved_at = -1
+        self._saved_at = -1
         self._monitor = self._monitor or StopMonitor()  # auto_find_batch_size begins again
         steps.note_loaded(state.global_step)
         restore_state(self._trainer, start)
@@ -310,9 +310,8 @@ class Callback(TrainerCallback):
 
     def _collect_method_state(self, state: TrainerState) -> None:
         if self.hook is not None:
-            again = self._averaged_at == state.global_step  # a second mean may round differently
-            self._unsaved = self.hook._own_state() if again else self.hook.full_state_dict()
-            self._averaged_at = state.global_step
+            self._unsaved = None  # frees an earlier copy
+            self._unsaved = self.hook._state_for_writers()
 
     def _add_method_state(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
         if self._unsaved is None:

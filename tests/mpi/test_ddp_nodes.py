@@ -132,7 +132,10 @@ def test_divided_state_resumes_with_the_bits_of_undivided(on_nodes, monkeypatch,
                 model(group.rank(), step).backward()
                 optimizer.step()
             checkpoints.save(steps, **parts)
-        return list(model.parameters()), state.full_state_dict()["kept"]
+        for_writers, kept = state._state_for_writers()["kept"], state.full_state_dict()["kept"]
+        if state.comm.local_rank == 0:  # what Trainer and Lightning save
+            torch.testing.assert_close(for_writers, kept, rtol=0, atol=0)
+        return list(model.parameters()), kept
 
     comm = comm_of(group)
     with TemporaryDirectory() as own:

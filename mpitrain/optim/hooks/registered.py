@@ -425,6 +425,16 @@ class RegisteredMethod:
         strategy.check_save()
         return self._own_state()
 
+    def _state_for_writers(self) -> dict[str, Any]:
+        """Return `full_state_dict` for a framework in which at most one rank of a node saves.
+
+        Only the first rank of each node gets divided state whole.
+        """
+        with self._strategy.state.keeping_pieces():
+            state = self.full_state_dict()
+        self._strategy.state.join_pieces(state)
+        return state
+
     def stateful(self) -> Stateful:
         """Return an object for another library's checkpoints, to save beside model and optimizer.
 

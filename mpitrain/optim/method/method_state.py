@@ -42,7 +42,7 @@ from mpitrain.synchronizers.transports.bsp import BSP
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.optimizer_list import state_holders
-from mpitrain.utils.pieces import StoredTensor
+from mpitrain.utils.pieces import StoredTensor, TensorPiece
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
@@ -131,6 +131,17 @@ class MethodState:
             yield
         finally:
             self.division.keeps_pieces = False
+
+    def join_pieces(self, state: dict[str, Any]) -> None:
+        """Make each `TensorPiece` of `state` whole on the first rank of each node. Collective."""
+        if self.division is None:
+            return
+        cuts = {self._names[index]: cut for index, cut in self.division.cuts.items()}
+        for tensors in state["kept"].values():
+            for name, piece in tensors.items():
+                if isinstance(piece, TensorPiece):
+                    whole = self.division.gather(piece.values, cuts[name])
+                    tensors[name] = piece if self.division.rank else whole
 
     @property
     def _divided_kinds(self) -> set[str]:
