@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
@@ -87,14 +87,14 @@ class Channel:
         self, flat: Tensor, op: str = "mean", what: str | None = None, bounds: Bounds = None
     ) -> Work:
         """A mean may divide after the sum, so `flat` should have at least 32 bits."""
-        own, sizes = self._chunks(flat, bounds)
-        size = self._size
+        size, sizes = self._size, self._chunk_sizes(flat, bounds)
+        own = self._own_chunk(flat, bounds)
         if bounds and _is_unbalanced(sizes):
             work = self._for_each_chunk(dist.reduce, "group_dst", flat, bounds)
         elif flat.is_cpu or not self._nccl or flat.is_complex():
             # gloo's reduce-scatter is an all-reduce, and NCCL's takes no complex numbers.
             rows = flat.new_empty(size, own.numel())
-            work = self.all_to_all_into(rows, flat, [own.nbytes] * size, sizes)
+            work = self.all_to_all_into(rows, flat, [own.nbytes] * size, list(sizes))
             work.finish = lambda: {"sum": torch.sum, "mean": torch.mean}[op](rows, 0, out=own)
             work.value = flat
             return work
@@ -118,32 +118,35 @@ class Channel:
         ]
         return Work(self, SimpleNamespace(wait=lambda: [work.wait() for work in works]), x, flat)
 
-    def _chunks(self, flat: Tensor, bounds: Bounds) -> tuple[Tensor, list[int]]:
-        """Return this rank's chunk, and the bytes of each rank's."""
-        bounds, rank = bounds or chunk_bounds(flat.numel(), self._size), self._rank
-        sizes = [(hi - lo) * flat.element_size() for lo, hi in pairwise(bounds)]
-        return flat[bounds[rank] : bounds[rank + 1]], sizes
+    def _own_chunk(self, flat: Tensor, bounds: Bounds) -> Tensor:
+        bounds = bounds or chunk_bounds(flat.numel(), self._size)
+        return flat[bounds[self._rank] : bounds[self._rank + 1]]
+
+    def _chunk_sizes(self, flat: Tensor, bounds: Bounds) -> tuple[int, ...]:
+        """Return the bytes of each rank's chunk."""
+        return _sizes_of(tuple(bounds or chunk_bounds(flat.numel(), self._size)), flat.itemsize)
 
     def all_gather(self, flat: Tensor, what: str | None = None, bounds: Bounds = None) -> Work:
         if bounds is None and flat.numel() % self._size == 0:
             return self._all_gather_even(flat)
-        own, sizes = self._chunks(flat, bounds)
-        size = self._size
+        size, sizes = self._size, self._chunk_sizes(flat, bounds)
         if len(set(sizes)) == 1:
             return self._all_gather_even(flat)
         if bounds and _is_unbalanced(sizes):
             return self._for_each_chunk(dist.broadcast, "group_src", flat, bounds)
         if flat.is_cpu or not self._nccl:  # only NCCL gathers chunks of several lengths
-            return self.all_to_all_into(flat, own.repeat(size), sizes, [own.nbytes] * size)
+            own = self._own_chunk(flat, bounds)
+            return self.all_to_all_into(flat, own.repeat(size), list(sizes), [own.nbytes] * size)
         chunks = list(_bytes(flat).split(sizes))
         work = self._start(partial(dist.all_gather, chunks, chunks[self._rank]), flat)
         return Work(self, work, flat, flat)
 
     def _all_gather_even(self, flat: Tensor) -> Work:
         x = self._stage(flat)
-        own = _bytes(x).view(self._size, -1)[self._rank]
+        whole, nbytes = _bytes(x), x.nbytes // self._size
+        own = whole[self._rank * nbytes : (self._rank + 1) * nbytes]
         gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-        return Work(self, self._start(partial(gather, _bytes(x), own), x), x, flat)
+        return Work(self, self._start(partial(gather, whole, own), x), x, flat)
 
     def all_to_all(self, flat: Tensor, what: str | None = None) -> Work:
         out = torch.empty_like(flat)
@@ -174,7 +177,12 @@ class Channel:
         return x.to(self._host) if x.is_cpu else x
 
 
-def _is_unbalanced(sizes: list[int]) -> bool:
+@lru_cache(maxsize=1024)
+def _sizes_of(bounds: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
+    return tuple((hi - lo) * itemsize for lo, hi in pairwise(bounds))
+
+
+def _is_unbalanced(sizes: Sequence[int]) -> bool:
     """Return whether a row of the longest chunk for each rank would take too much memory."""
     return max(sizes) * len(sizes) > MAX_PADDING * sum(sizes)
 
@@ -187,8 +195,9 @@ def side_stream(device: torch.device) -> torch.cuda.Stream:
 
 def _bytes(x: Tensor) -> Tensor:
     """View `x` as bytes, because backends differ in the dtypes that they accept."""
-    flat = x.as_strided((1,), (1,)) if x.numel() == 1 else x.view(-1)  # it may have any stride
-    return flat.view(torch.uint8)
+    if x.stride() != (1,):  # each view takes the host microseconds
+        x = x.as_strided((1,), (1,)) if x.numel() == 1 else x.view(-1)  # it may have any stride
+    return x if x.dtype is torch.uint8 else x.view(torch.uint8)
 
 
 class Work:

@@ -18,8 +18,8 @@ An exchange among subgroups of the ranks yields each `CommPhase` with a channel 
 
 import threading
 import time
-from collections.abc import Callable, Generator, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple
@@ -79,8 +79,9 @@ def run_whole(steps: Steps, channel: Channel, meter: Meter, what: str, inference
     """Enqueue all phases on the current stream. The channels must be `NcclChannel.direct` ones."""
     reply = None
     # Any thread may get here, in any mode. `inference` is that of the one that began the exchange.
-    no_autocast = torch.autocast("cuda", enabled=False)
-    with torch.inference_mode(inference), torch.no_grad(), no_autocast, suppress(StopIteration):
+    is_plain = not torch.is_grad_enabled() and not torch.is_autocast_enabled("cuda")
+    is_set = is_plain and torch.is_inference_mode_enabled() == inference  # as in most backwards
+    with nullcontext() if is_set else _plain_mode(inference), suppress(StopIteration):
         while True:
             start = time.perf_counter()
             try:
@@ -93,6 +94,12 @@ def run_whole(steps: Steps, channel: Channel, meter: Meter, what: str, inference
             work = phase.start(what=what)
             work.complete()
             reply = work.result()
+
+
+@contextmanager
+def _plain_mode(inference: bool) -> Iterator[None]:
+    with torch.inference_mode(inference), torch.no_grad(), torch.autocast("cuda", enabled=False):
+        yield
 
 
 class ExchangeWork:
