@@ -221,6 +221,13 @@ def test_collectives_have_one_order_and_overlap_backward(gloo, monkeypatch):
     assert during_backward == {"all_to_all_single", gather}
 
 
+def test_a_dense_warm_up_counts_the_bytes_of_its_gradients(gloo):
+    model, optimizer = make(gloo)
+    state = mt.register_synchronizer(model, optimizer, mt.LocalSGD(every=2, start=9))
+    train(model, optimizer, range(2))
+    assert state.traffic.sent == pytest.approx(state.traffic.dense, abs=1)
+
+
 def scaled_training(model, optimizer, scaler, steps, overflow):
     for step in steps:
         optimizer.zero_grad()

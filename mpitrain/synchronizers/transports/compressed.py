@@ -115,7 +115,7 @@ class CompressedTransport:
         compressor: Any = bucket_compressor(part)
         if is_active(compressor):
             return self._launch(compressor, part, values)
-        self._meter.send(values.nbytes, 2)
+        self._meter.send(values.nbytes - part.flag_bytes, 2)
         return self._dense.start_on(part, values)
 
     def start_wrapped(self, part: Part, wrap: Callable[[Steps], Steps]) -> Work:
