@@ -10,7 +10,6 @@ all ranks. For n values of b encoded bytes each on p ranks, each rank sends:
 
 from collections.abc import Callable, Generator, Sequence
 from functools import lru_cache
-from itertools import pairwise
 
 import torch
 from torch import Tensor
@@ -24,7 +23,6 @@ from mpitrain.compressors.protocol import (
     RankContext,
     Request,
     Residual,
-    Segment,
     Segments,
     traits_of,
 )
@@ -128,8 +126,9 @@ def reduce_scatter(
 ) -> ExchangeSteps:
     """Average this rank's chunk of `values`, which is split at `bounds`, in place or to `mean`."""
     received = yield from send_to_owners(codec, values, residual, ctx, bounds)
-    own = values[bounds[ctx.rank] : bounds[ctx.rank + 1]]
-    average_rows(codec, received, own if mean is None else mean)
+    if mean is None:
+        mean = values[bounds[ctx.rank] : bounds[ctx.rank + 1]]
+    average_rows(codec, received, mean)
 
 
 def send_to_owners(
@@ -138,9 +137,9 @@ def send_to_owners(
     """Send each chunk to its owner. Return the messages for this rank's chunk, one row per rank."""
     nbytes = codec.length(longest_chunk(bounds))
     sent = _empty_messages(values, ctx, nbytes)
-    encode_chunks(codec, values, sent[:, :nbytes], residual, ctx, bounds)
+    encode_chunks(codec, values, _unpadded(sent, nbytes), residual, ctx, bounds)
     received = yield Request("all_to_all", sent)
-    return received.view_as(sent)[:, :nbytes]
+    return _unpadded(received.view_as(sent), nbytes)
 
 
 @talk_keywords
@@ -182,10 +181,10 @@ def send_from_owners(
     """Replace `values` by all owners' chunks. `encode(message)` writes that of this rank."""
     nbytes = codec.length(longest_chunk(bounds))
     messages = _empty_messages(values, ctx, nbytes)
-    encode(messages[ctx.rank, :nbytes])
+    encode(_unpadded(messages, nbytes)[ctx.rank])
     messages = (yield Request("all_gather", messages)).view_as(messages)
     gaps = _find_gaps(segments, values) if segments else ()
-    decode_chunks(codec, messages[:, :nbytes], values, bounds, gaps)
+    decode_chunks(codec, _unpadded(messages, nbytes), values, bounds, gaps)
     zero_gaps(gaps, residual)
 
 
@@ -248,8 +247,9 @@ def zero_outside(segments: Segments, *buffers: Tensor | None) -> None:
 
 
 def _find_gaps(segments: Segments, values: Tensor) -> Gaps:
-    pairs = pairwise([Segment(0, 0), *segments, Segment(values.numel(), 0)])
-    return tuple((before.end, after.begin) for before, after in pairs if after.begin > before.end)
+    ends = 0, *(segment.end for segment in segments)
+    begins = *(segment.begin for segment in segments), values.numel()
+    return tuple((end, begin) for end, begin in zip(ends, begins, strict=True) if begin > end)
 
 
 @lru_cache(maxsize=1024)
@@ -263,3 +263,7 @@ def aligned(nbytes: int) -> int:
 
 def _empty_messages(values: Tensor, ctx: RankContext, nbytes: int) -> Tensor:
     return torch.empty(ctx.size, aligned(nbytes), dtype=torch.uint8, device=values.device)
+
+
+def _unpadded(messages: Tensor, nbytes: int) -> Tensor:
+    return messages if nbytes % ROW_ALIGNMENT == 0 else messages[:, :nbytes]

@@ -46,9 +46,9 @@ class Kernels(NamedTuple):
         self, values: Tensor, messages: Tensor, chunk: int, residual: Residual, seeds: Seeds
     ) -> None:
         if residual is None:
-            residual = values.new_empty(0, dtype=torch.float32)
+            residual = _no_residual(values.device)
         grid = self.bits, self.levels, int(self.rule), self.stochastic
-        self._launch("encode", values, messages, chunk, residual, len(residual), *seeds, *grid)
+        self._launch("encode", values, messages, chunk, residual, residual.numel(), *seeds, *grid)
 
     def decode(self, messages: Tensor, values: Tensor, chunk: int, gaps: Gaps, offset: int) -> None:
         """Decode each row, and zero the `gaps` of the bucket in which `values` is at `offset`."""
@@ -57,8 +57,8 @@ class Kernels(NamedTuple):
 
     def sum(self, messages: Tensor, total: Tensor, divisor: int = 1) -> None:
         """Add the rows in their order, in float32."""
-        options = len(messages), divisor, _gap_table((), total.device), 0, 0, self.bits
-        self._launch("decode", total, messages, len(total), *options)
+        options = messages.shape[0], divisor, _gap_table((), total.device), 0, 0, self.bits
+        self._launch("decode", total, messages, total.numel(), *options)
 
     def encode_mean(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
         """Do the work of an `Int1` chunk's owner; see `ScaledSigns._encode_mean`."""
@@ -90,14 +90,12 @@ _usable: dict[CheckKey, bool] = {}
 
 
 def supports(values: Tensor, messages: Tensor | None, residual: Residual) -> bool:
-    tensors = [tensor for tensor in (values, messages, residual) if tensor is not None]
-    return (
-        values.dtype in DTYPES
-        and values.dim() == 1
-        and len(values) <= MAX_COUNT
-        and all(x.device == values.device and x.stride(-1) == 1 for x in tensors)
-        and (residual is None or (residual.dtype, residual.shape) == (torch.float32, values.shape))
-    )
+    if values.dtype not in DTYPES or values.stride() != (1,) or values.numel() > MAX_COUNT:
+        return False
+    for other in messages, residual:
+        if other is not None and (other.device != values.device or other.stride()[-1] != 1):
+            return False
+    return residual is None or (residual.dtype, residual.shape) == (torch.float32, values.shape)
 
 
 def is_usable(kernels: Kernels, codec: Any, values: Tensor) -> bool:
@@ -193,6 +191,11 @@ def divide_(values: Tensor, divisor: int) -> Tensor:
     if values.is_cpu or values.dtype != torch.float32:
         return values.div_(divisor)
     return values.div_(values.new_full((), divisor))
+
+
+@cache
+def _no_residual(device: torch.device) -> Tensor:
+    return torch.empty(0, dtype=torch.float32, device=device)
 
 
 @cache  # never freed, because a kernel on any stream may still read it

@@ -124,7 +124,7 @@ class Hierarchy:
                 steps = self._between_nodes(compressor, values, spans, segments, ctx, feedback)
             yield from self._route(steps)
             return
-        bounds = bounds or self._bounds(compressor, len(values), (s.begin for s in segments))
+        bounds = bounds or self._bounds(compressor, values.numel(), (s.begin for s in segments))
         lo, hi = bounds[self.local_rank], bounds[self.local_rank + 1]
         shard, own_segments = values[lo:hi], _clip(segments, lo, hi)
         scatter = partial(self.scatter_channel.reduce_scatter, values, "mean", bounds=bounds)
@@ -240,7 +240,7 @@ def _tensor_bounds(
 def _clip(segments: Segments, begin: int, end: int) -> list[Segment]:
     """Return the parts of `segments` within [begin, end), counted from `begin`."""
     return [
-        replace(s, begin=max(s.begin, begin) - begin, end=min(s.end, end) - begin)
+        Segment(max(s.begin, begin) - begin, min(s.end, end) - begin, s.rows, s.notes, s.used)
         for s in segments
         if max(s.begin, begin) < min(s.end, end)
     ]

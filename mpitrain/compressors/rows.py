@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import groupby, pairwise
+from operator import attrgetter
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -18,6 +19,7 @@ from mpitrain.compressors import fused, native
 from mpitrain.compressors.protocol import Codec, Gaps, RankContext, Residual, seed_key, traits_of
 
 ORDERED_ROWS = 64  # torch adds up to this many rows one by one, in the order of the kernels
+_methods_of = attrgetter("length", "encode", "encode_rows", "sum", "decode_rows", "_decode")
 
 
 class RowCodec(ABC):
@@ -39,8 +41,7 @@ class RowCodec(ABC):
         return None
 
     def _keeps_methods_of(self, base: type) -> bool:
-        names = "length", "encode", "encode_rows", "sum", "decode_rows", "_decode"
-        return all(getattr(type(self), name) is getattr(base, name) for name in names)
+        return _methods_of(type(self)) == _methods_of(base)
 
     @abstractmethod
     def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
@@ -53,7 +54,7 @@ class RowCodec(ABC):
     def encode(self, values: Tensor, message: Tensor, left: Residual) -> None:
         seed = getattr(self, "seed", 0) & 0xFFFFFFFF
         if kernels := kernels_for(self, values, message, left):
-            kernels.encode(values, message[None], len(values), left, fused.Seeds(seed))
+            kernels.encode(values, message[None], values.numel(), left, fused.Seeds(seed))
             return
         seeds = values.new_full((1,), seed, dtype=torch.int64) if self.stochastic else None
         self.encode_rows(values[None], message[None], None if left is None else left[None], seeds)
@@ -111,14 +112,21 @@ def group_chunks(bounds: tuple[int, ...]) -> tuple[EqualChunks, ...]:
     return tuple(group for group in groups if group.length)
 
 
-def _launches(bounds: Sequence[int]) -> list[tuple[EqualChunks, slice]]:
+@lru_cache(maxsize=1024)
+def _launches(bounds: tuple[int, ...]) -> tuple[tuple[EqualChunks, slice], ...]:
     """Return the first chunks and all values of each launch. Its last chunk may be shorter."""
-    groups = group_chunks(tuple(bounds))
+    groups = group_chunks(bounds)
     if len(groups) == 2:
         first, last = groups
         if last.length < first.length and last.ranks[-1] == first.ranks.stop:
-            return [(first, slice(first.start, bounds[-1]))]
-    return [(group, slice(group.start, bounds[group.ranks.stop])) for group in groups]
+            return ((first, slice(first.start, bounds[-1])),)
+    return tuple((group, slice(group.start, bounds[group.ranks.stop])) for group in groups)
+
+
+def _between(tensor: Tensor, start: int, stop: int | None = None) -> Tensor:
+    """Return tensor[start:stop]. A view of all of it would only cost the host time."""
+    is_whole = start == 0 and stop in (None, tensor.shape[0])
+    return tensor if is_whole else tensor[start:stop]
 
 
 def kernels_for(
@@ -149,10 +157,11 @@ def encode_chunks(
     first_stream = ctx.size * ctx.rank
     if kernels := kernels_for(codec, values, messages, residual):
         seed = mix_seeds(codec.seed, 0) if codec.stochastic else 0
-        for (its_ranks, _, chunk), span in _launches(bounds):
-            error = None if residual is None else residual[span]
+        for (its_ranks, start, chunk), span in _launches(tuple(bounds)):
+            part, rows = _between(values, start, span.stop), _between(messages, its_ranks.start)
+            error = None if residual is None else _between(residual, start, span.stop)
             streams = fused.Seeds(seed, seed_key(ctx), first_stream + its_ranks.start)
-            kernels.encode(values[span], messages[its_ranks.start :], chunk, error, streams)
+            kernels.encode(part, rows, chunk, error, streams)
         return
     if not _takes_rows(codec):
         for rank, (lo, hi) in enumerate(pairwise(bounds)):
@@ -171,7 +180,7 @@ def encode_chunks(
 def average_rows(codec: Codec, messages: Tensor, mean: Tensor) -> None:
     """Decode the rows of `messages` and write their average to `mean`."""
     if mean.dtype == torch.float32 and (kernels := kernels_for(codec, mean, messages)):
-        kernels.sum(messages, mean, divisor=len(messages))
+        kernels.sum(messages, mean, divisor=messages.shape[0])
     else:
         codec.sum(messages if _takes_rows(codec) else messages.contiguous(), mean)
         fused.divide_(mean, len(messages))
@@ -182,8 +191,9 @@ def decode_chunks(
 ) -> None:
     """Decode each row of `messages` into that rank's chunk of `values`, and zero the `gaps`."""
     if kernels := kernels_for(codec, values, messages):
-        for (ranks, start, chunk), span in _launches(bounds):
-            kernels.decode(messages[ranks.start :], values[span], chunk, gaps, start)
+        for (ranks, start, chunk), span in _launches(tuple(bounds)):
+            part, rows = _between(values, start, span.stop), _between(messages, ranks.start)
+            kernels.decode(rows, part, chunk, gaps, start)
         return
     if _takes_rows(codec):
         for group in group_chunks(tuple(bounds)):

@@ -230,7 +230,7 @@ class CompressedTransport:
         if dtype != span.dtype and is_flat and needs_no_float32_copy(compressor, span):
             values, talk = span, partial(two_step_as, dtype)
         else:
-            values = span.to(dtype)
+            values = span if dtype == span.dtype else span.to(dtype)
         if prepare := traits_of(compressor).prepare:
             prepare(values, state.segments, state.context)
         yield from self._exchange(compressor, values, state, hierarchy, talk)
