@@ -1,15 +1,13 @@
 """Lets a round's result reach the copies of the weights in an optimizer's state.
 
 The next step would otherwise overwrite it with them. Copies are recognized by their values. That
-makes the host wait for a GPU, so the statistics of torch's optimizers are never compared, and other
-state only until it has proved to be far from the weights.
+makes the host wait for a GPU, so the statistics of torch's optimizers are never compared.
 """
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, cast
-from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -25,9 +23,6 @@ TORCH_STATISTICS = {
     *("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "mu_product", "sum"),
     *("momentum_buffer", "square_avg", "grad_avg", "acc_delta", "prev", "step_size", "variance"),
 }
-MAX_NORM_RATIO = 4  # between the weights and a copy that lags, such as Lookahead's
-FAR_SEARCHES = 2  # in a row; after a load of only the model, a copy differs until the next step
-_times_far: WeakKeyDictionary[Any, Counter[object]] = WeakKeyDictionary()  # by optimizer and key
 
 
 @contextmanager
@@ -59,10 +54,8 @@ def on_master_weights(tools: Tools) -> Iterator[None]:
 
 def find_copies(tools: Tools) -> list[tuple[int, Tensor]]:
     """Return (parameter index, tensor) for each key of the state whose tensors all are copies."""
-    times_far = _times_far.setdefault(tools.optimizer, Counter())
-    unrelated = {key for key, count in times_far.items() if count >= FAR_SEARCHES}
-    if all(map(_is_torchs_own, state_holders(tools.optimizer))):
-        unrelated |= TORCH_STATISTICS
+    is_torchs_own = all(map(_is_torchs_own, state_holders(tools.optimizer)))
+    unrelated = TORCH_STATISTICS if is_torchs_own else set()
     states = (state for state in tools.optimizer.state.values() if isinstance(state, dict))
     if all(state.keys() <= unrelated for state in states):
         return []
@@ -77,28 +70,16 @@ def find_copies(tools: Tools) -> list[tuple[int, Tensor]]:
             has_its_size = isinstance(value, Tensor) and value.numel() == param.numel()
             if has_its_size and key not in unrelated:
                 by_key[key].append((i, values_of(shard_of(value))))
-    for key, entries in by_key.items():
+    for entries in by_key.values():
         # Moments may be zero like their weights, and a step count may equal a scalar.
         are_equal = all(_rounds_to(value, params[i]) for i, value in entries)
         if are_equal and any(value.numel() > 1 and value.any() for _, value in entries):
             copies += entries
-        is_far = not are_equal and _are_far_apart([(value, params[i]) for i, value in entries])
-        times_far[key] = times_far[key] + 1 if is_far else 0
     return copies
 
 
 def _is_torchs_own(optimizer: Any) -> bool:
     return type(optimizer) is getattr(torch.optim, type(optimizer).__name__, None)
-
-
-def _are_far_apart(pairs: list[tuple[Tensor, Tensor]]) -> bool:
-    """Return whether the first tensors are not even old values of the second. Zeros may be."""
-    if not all(has_mean(value) for value, _ in pairs):
-        return True
-    if not all(has_mean(x) and x.itemsize > 1 for pair in pairs for x in pair):  # no norm of float8
-        return False
-    norms = [sum(float(x.detach().norm()) for x in side) for side in zip(*pairs, strict=True)]
-    return 0 < MAX_NORM_RATIO * min(norms) < max(norms)
 
 
 def _rounds_to(value: Tensor, param: Tensor) -> bool:

@@ -76,18 +76,11 @@ class OwnAdam(torch.optim.Adam):
     """It could keep anything under torch's keys."""
 
 
-@pytest.mark.parametrize(("kind", "searches"), [(torch.optim.Adam, 0), (OwnAdam, 2)])
-def test_moments_are_not_compared_in_every_round(kind, searches):
-    """Rank 0 has no gradient, so its moments stay zero, as a copy may begin."""
-    compared, rounds_to = [], master_weights._rounds_to
-
-    def record(value, param):
-        compared.append(bool(value.any()))
-        return rounds_to(value, param)
-
-    with mock.patch.object(master_weights, "_rounds_to", record):
+@pytest.mark.parametrize("kind", [torch.optim.Adam, OwnAdam])
+def test_only_the_moments_of_torchs_optimizers_are_not_compared(kind):
+    with mock.patch.object(master_weights, "_rounds_to", return_value=False) as compare:
         train(mt.LocalSGD(every=2), kind, initial=100.0)
-    assert sum(compared) == searches * 2 * (SIZE - 1)  # two moments on each other rank
+    assert compare.called == (kind is OwnAdam)
 
 
 def test_a_copy_that_a_hook_adds_to_torchs_optimizer_is_averaged():
