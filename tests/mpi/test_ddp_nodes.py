@@ -5,6 +5,7 @@ import time
 from datetime import timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest import mock
 
 import pytest
 import torch
@@ -145,6 +146,21 @@ def test_divided_state_resumes_with_the_bits_of_undivided(on_nodes, monkeypatch,
         undivided = [train(steps, folder / "undivided") for steps in (2, 5)]
         comm.barrier()
     torch.testing.assert_close(divided, undivided, rtol=0, atol=0)
+
+
+def test_the_two_ranks_of_a_node_reduce_ddps_own_buckets(on_nodes):
+    if (group := on_nodes((0, 0, 1, 1))) is None:
+        return
+    model = DistributedDataParallel(Model(), process_group=group, gradient_as_bucket_view=True)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    mt.register_synchronizer(model, optimizer, mt.LocalSGD(every=2, between="nodes"))
+    with mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce) as all_reduce:
+        model(group.rank(), 0).backward()
+    sent = {call.args[0].untyped_storage().data_ptr() for call in all_reduce.call_args_list}
+    assert sent == {weight.grad.untyped_storage().data_ptr() for weight in model.parameters()}
+    ranks = (0, 1) if group.rank() < 2 else (2, 3)
+    for weight in model.parameters():
+        assert weight.grad.equal(sum(gradient(rank, 0, weight.shape) for rank in ranks) / 2)
 
 
 def test_dense_buckets_have_memory_only_in_flight(on_nodes, monkeypatch):

@@ -5,7 +5,8 @@ buckets after the first step, also in a resumed run, and mixes large and small t
 Neither a compressor's result nor the order of a sum may depend on that.
 
 Without a compressor, a bucket has memory only while it is in flight, and at most two are. With one,
-all may be in flight, so that their phases overlap, and they keep their memory.
+all may be in flight, so that their phases overlap, and they keep their memory. A sum over the two
+ranks of a node has only one order, so it takes place in DDP's buckets.
 
 Collectives are issued only from the hook, so they have the same order on all ranks, also relative
 to those of DDP and SyncBatchNorm. The hook returns without waiting for its bucket. The last call
@@ -72,6 +73,7 @@ class BucketReducer:
         self._ids = set(map(id, params))
         self._unseen, self._checked = set(self._ids), False  # for the first backward
         self._arena: Arena | None = None
+        self._in_place = False  # whether this backward reduces DDP's buckets themselves
         self._slots: dict[int, Slot] = {}  # by id of the parameter
         self._lengths: dict[Bucket, list[int]] = {}  # see `_lengths_of`
         self._kept: dict[Bucket, Memory] = {}  # empty without a compressor
@@ -98,6 +100,9 @@ class BucketReducer:
             self._futures.append((future, buffer))
             if self._arena is not None:
                 self._add(strategy, bucket)
+            elif self._in_place:
+                work = strategy.channel.all_reduce(buffer, "mean", what=f"bucket {bucket.index()}")
+                self._in_flight.append(InFlight(work, Memory(buffer, buffer, []), []))
         if bucket.is_last():
             self._end(strategy)
         return future
@@ -133,8 +138,9 @@ class BucketReducer:
     def _begin(self, strategy: Strategy) -> None:
         self._futures, self._ready, self._in_flight = [], {}, deque()
         self._sample = None
-        local = strategy.rounds.local and not strategy.between_nodes
-        if local or strategy.gradient_comm.size == 1:
+        is_local, size = strategy.rounds.local, strategy.gradient_comm.size
+        self._in_place = is_local and strategy.between_nodes and size == 2
+        if is_local and not strategy.between_nodes or size == 1 or self._in_place:
             self._drop_buckets()
             return
         if self._arena is None:
