@@ -47,6 +47,7 @@ from mpitrain.synchronizers.transports.bsp import BSP
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import sharding_ids
+from mpitrain.utils.flatten import FUSED_BYTES
 from mpitrain.utils.gpu_streams import SharedStreams, is_capturing
 from mpitrain.utils.optimizer_list import check_not_zero
 from mpitrain.utils.protocols import Channel, Comm
@@ -357,7 +358,11 @@ class Strategy:
         if self.state.is_still_averaged(lambda: digest(flat)):
             return
         channel = self._dense.lane if self.stateful else self.channel
-        metered_channel(channel, self._comm, self._meter).all_reduce(flat, what="residuals").wait()
+        channel = metered_channel(channel, self._comm, self._meter)
+        # Two ranks would need scratch for half of `flat`. With more, a split would change the sums.
+        count = FUSED_BYTES // flat.itemsize
+        for block in flat.split(count) if self._comm.size == 2 else [flat]:
+            channel.all_reduce(block, what="residuals").wait()
 
     def advance(self) -> None:
         """Call it after launching a bucket. Collective on a torch process group.
