@@ -40,7 +40,8 @@ class Traffic(_Items):
         encoding: Seconds spent compressing and decompressing.
         residual: L2 norm of all error-feedback residuals.
         drift: Distance of this rank's last parameter delta from the average delta, relative to the
-            average's norm. With gossip, the distance to the peer's model relative to its norm.
+            average's norm. Large models are sampled, and with `between="nodes"` only this rank's
+            share. With gossip, the distance to the peer's model relative to its norm.
         gain: Speedup of a compressed exchange over a dense one in a stored run. Otherwise 0, for
             unknown; `mpitrain advise` estimates it.
         late: Number of this rank's gradients that were too late for their step.

@@ -28,8 +28,8 @@ class LocalSGD:
         loss: A function that returns the latest loss. Rounds shorten as it falls (AdaComm).
         moments: Also average the optimizer state every this many rounds; 0 for only at a save.
         between: "nodes" averages gradients within each node in every step, and parameters between
-            nodes in every round. Use it for fast nodes on a slow network. A `SharedRun` does the
-            same for whole jobs.
+            nodes in every round. Use it for fast nodes on a slow network. A node's ranks then
+            divide the method's copies of the parameters. A `SharedRun` averages between jobs.
 
     Raises:
         UsageError: If an option is invalid, or several of `grow`, `waiting` and `loss` are set.

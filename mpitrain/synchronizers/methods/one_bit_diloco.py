@@ -28,7 +28,8 @@ class OneBitDiLoCo:
     It is `DiLoCo(every, lr=1, momentum=0.75)` with the compressor `Int1`, unless you give another.
     Within each step it lowers the optimizer's momentum and converts its learning rate. A save or
     `synchronize()` within a round takes the exact mean of the replicas, as `averaged_model()` does.
-    A single replica trains as without it. Memory: three copies of the parameters.
+    A single replica trains as without it. Memory: three copies of the parameters, which the
+    ranks of a node divide with `between="nodes"`.
 
     Args:
         every: Steps per round. It sends 3.4 % / `every` of the bytes; longer rounds learn less.
