@@ -29,7 +29,7 @@ from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
-from mpitrain.synchronizers.methods.checks import within_job
+from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
 from mpitrain.utils.digests import digest, has_mean
 from mpitrain.utils.subclasses import values_of

@@ -13,7 +13,7 @@ from mpitrain.config import check_choice, check_names
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners.storage import has_storage
 from mpitrain.gradients import schedule as schedules
-from mpitrain.synchronizers.methods import gossip
+from mpitrain.synchronizers import gossip
 from mpitrain.utils import user_code
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import has_optimizer_in_backward

@@ -15,7 +15,7 @@ from mpitrain.checkpoint.experiment import check_name
 from mpitrain.data import Sampler
 from mpitrain.errors import UsageError
 from mpitrain.shared_run.rounds import SharedRounds
-from mpitrain.synchronizers.methods import checks
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.rounds import JobGroup, JobRounds, Tools
 
 

@@ -2,9 +2,12 @@
 
 A word takes the defaults, an object has options: synchronizer="local_sgd", LocalSGD(every=16).
 
-    methods/         the synchronizers that users name
-    protocol, rounds their interface to the optimizer; compat adapts those of earlier releases
+The methods that users name lie beside this file. They must stay: torch.load(weights_only=True)
+knows a class by its module. `protocol` and `rounds` are their interface to the optimizer.
+The machinery is in folders:
+
     local_steps/     the machinery of rounds; begin at `averaging`
+    divided/         divides their state among the ranks of a node
     inner/           keeps the wrapped optimizer, schedulers and GradScaler right meanwhile
     transports/      averages buckets, dense or compressed
     asynchronous/    the machinery of ASP, Backup, Stale, SSP and LASG
@@ -16,21 +19,21 @@ from functools import partial
 from mpitrain import _compat
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers.methods.asp import ASP
-from mpitrain.synchronizers.methods.backup import Backup
-from mpitrain.synchronizers.methods.cocod import CoCoD
-from mpitrain.synchronizers.methods.diloco import DiLoCo
-from mpitrain.synchronizers.methods.easgd import EASGD
-from mpitrain.synchronizers.methods.gossip import Gossip
-from mpitrain.synchronizers.methods.lasg import LASG
-from mpitrain.synchronizers.methods.local_sgd import LocalSGD
-from mpitrain.synchronizers.methods.majority_vote import MajorityVote
-from mpitrain.synchronizers.methods.one_bit_adam import OneBitAdam
-from mpitrain.synchronizers.methods.one_bit_diloco import OneBitDiLoCo
-from mpitrain.synchronizers.methods.sparse_loco import SparseLoCo
-from mpitrain.synchronizers.methods.ssp import SSP
-from mpitrain.synchronizers.methods.stale import Stale
+from mpitrain.synchronizers.asp import ASP
+from mpitrain.synchronizers.backup import Backup
+from mpitrain.synchronizers.cocod import CoCoD
+from mpitrain.synchronizers.diloco import DiLoCo
+from mpitrain.synchronizers.easgd import EASGD
+from mpitrain.synchronizers.gossip import Gossip
+from mpitrain.synchronizers.lasg import LASG
+from mpitrain.synchronizers.local_sgd import LocalSGD
+from mpitrain.synchronizers.majority_vote import MajorityVote
+from mpitrain.synchronizers.one_bit_adam import OneBitAdam
+from mpitrain.synchronizers.one_bit_diloco import OneBitDiLoCo
 from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.synchronizers.sparse_loco import SparseLoCo
+from mpitrain.synchronizers.ssp import SSP
+from mpitrain.synchronizers.stale import Stale
 from mpitrain.synchronizers.transports.bsp import BSP
 
 # "server": each rank adds up a part of the gradients and hands it out, as all-reduces do for bsp

@@ -19,7 +19,7 @@ from mpitrain import compressors, synchronizers
 from mpitrain.checkpoint.experiment import check_name, note_result
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
-from mpitrain.synchronizers.methods.checks import within_job
+from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
 from mpitrain.transformers.callback import Callback
 from mpitrain.transformers.checkpoints import uses_fsdp2

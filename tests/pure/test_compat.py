@@ -125,3 +125,11 @@ def test_an_unknown_name_of_a_renamed_module_is_not_found():
 @pytest.mark.parametrize("module", ["bench", "preflight", "tuning"])
 def test_python_dash_m_runs_a_moved_command(module):
     assert "usage: mpitrain" in python("-m", f"mpitrain.{module}", "--help")
+
+
+def test_a_released_synchronizer_loads_as_a_safe_global():
+    """torch.load(weights_only=True) compares the module's name, and imports no old one."""
+    import mpitrain as mt
+
+    for name, kind in mt.synchronizers.TABLE.items():
+        assert kind is None or kind.__module__ == f"mpitrain.synchronizers.{name}"

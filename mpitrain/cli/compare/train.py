@@ -18,8 +18,8 @@ from mpitrain.cli.common.optimizers import MakeOptimizer
 from mpitrain.cli.compare.tasks import Task
 from mpitrain.comm import threaded
 from mpitrain.optim.optimizer import DistributedOptimizer
-from mpitrain.synchronizers.methods.ssp import SSP
 from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.synchronizers.ssp import SSP
 
 TIMEOUT = 3600  # seconds: many ranks share the CPU, and a failed rank is noticed at once anyway
 adamw = optimizers.TABLE["adamw"].make

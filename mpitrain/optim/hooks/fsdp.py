@@ -26,7 +26,7 @@ from mpitrain.optim.hooks.fsdp_mesh import ShardComm, check_copies, replica_grou
 from mpitrain.optim.hooks.registered import Parameters, RegisteredMethod
 from mpitrain.optim.method.dcp_state import under_own_key, unpack, unpack_shard
 from mpitrain.optim.method.strategy import Strategy
-from mpitrain.synchronizers.methods.checks import within_job
+from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
 from mpitrain.utils.optimizer_list import OptimizerList, has_known_step, state_holders

@@ -24,7 +24,7 @@ from mpitrain.cli.perfmodel import constants  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
 from mpitrain.comm import threaded  # noqa: E402
 from mpitrain.errors import UsageError  # noqa: E402
-from mpitrain.synchronizers.methods.asp import ASP  # noqa: E402
+from mpitrain.synchronizers.asp import ASP  # noqa: E402
 
 
 @pytest.fixture(autouse=True)

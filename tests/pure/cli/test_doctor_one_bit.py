@@ -8,7 +8,7 @@ from mpitrain.cli.doctor import one_bit, training_loops
 from mpitrain.comm import threaded
 from mpitrain.compressors import Int1
 from mpitrain.errors import ResultWarning
-from mpitrain.synchronizers.methods import one_bit_diloco
+from mpitrain.synchronizers import one_bit_diloco
 
 
 def check(monkeypatch, folder, nodes, fault=lambda stage, model: stage):

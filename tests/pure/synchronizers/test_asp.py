@@ -13,10 +13,10 @@ from patience import until
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers import asp
 from mpitrain.synchronizers.asynchronous import parameter_server
 from mpitrain.synchronizers.asynchronous.update_buffer import buffer_parts
 from mpitrain.synchronizers.local_steps.replica import Replica
-from mpitrain.synchronizers.methods import asp
 
 EXACT = 1e-12
 network(0)  # drawn before there are threads

@@ -11,7 +11,7 @@ from patience import until
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers.methods import backup
+from mpitrain.synchronizers import backup
 
 pytestmark = pytest.mark.long
 EXACT = 1e-12

@@ -33,6 +33,7 @@ from mpitrain.compressors.exchange import gathered, two_step
 from mpitrain.compressors.pipeline import CommPhase, Steps, phase_of
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.asynchronous.delayed_reduce import (
     ReduceBuffer,
     fill_gradients,
@@ -41,10 +42,9 @@ from mpitrain.synchronizers.asynchronous.delayed_reduce import (
 from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import Flats, wait
-from mpitrain.synchronizers.methods import checks
-from mpitrain.synchronizers.methods.stale import DelayedGradients
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.stale import DelayedGradients
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.flatten import norm
 

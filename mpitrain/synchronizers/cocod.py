@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
-from mpitrain.synchronizers.methods import checks
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
 

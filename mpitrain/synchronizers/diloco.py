@@ -11,6 +11,7 @@ from torch import Tensor
 from mpitrain._compat import renamed_members
 from mpitrain.comm.metered import metered
 from mpitrain.gradients.arena import flat_view
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.state import DividedMomentum
 from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
@@ -19,7 +20,6 @@ from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentum
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
 from mpitrain.synchronizers.local_steps.shards import Shards
-from mpitrain.synchronizers.methods import checks
 from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.optimizer_list import state_holders

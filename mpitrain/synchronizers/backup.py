@@ -7,6 +7,7 @@ from math import inf
 from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.config import check_choice
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.asynchronous import delayed_reduce
 from mpitrain.synchronizers.asynchronous.background import AsyncMethod, Report
 from mpitrain.synchronizers.asynchronous.delayed_reduce import ReduceBuffer, fill_gradients
@@ -16,7 +17,6 @@ from mpitrain.synchronizers.inner.optimizer_state import (
 )
 from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.local_steps.replica import synchronize_devices
-from mpitrain.synchronizers.methods import checks
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
-from mpitrain.synchronizers.methods import checks
 from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
 
 

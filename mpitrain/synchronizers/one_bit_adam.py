@@ -17,14 +17,10 @@ from torch import Tensor
 
 from mpitrain.compressors.sign_bits import ScaledSigns
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.replica import wide_dtype
-from mpitrain.synchronizers.methods import checks
-from mpitrain.synchronizers.methods.momentum_exchange import (
-    Group,
-    MomentumExchange,
-    check_no_compressor,
-)
+from mpitrain.synchronizers.momentum_exchange import Group, MomentumExchange, check_no_compressor
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 

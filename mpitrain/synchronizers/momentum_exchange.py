@@ -20,9 +20,9 @@ from mpitrain.compressors import Compressor, assign_compressors
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import Replica, launch, wait
-from mpitrain.synchronizers.methods.stale import DelayedGradients
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.synchronizers.stale import DelayedGradients
 
 Group = dict[str, Any]  # a parameter group
 

@@ -7,13 +7,13 @@ from typing import Any, ClassVar
 from mpitrain.comm.ranks import in_job
 from mpitrain.compressors import Int1
 from mpitrain.config import check_choice
+from mpitrain.synchronizers import checks
+from mpitrain.synchronizers.cocod import OverlapUpdate
+from mpitrain.synchronizers.diloco import DiLoCo, OuterSGD
 from mpitrain.synchronizers.inner.inner_settings import OUTER_MOMENTUM, InnerSettings, check_known
 from mpitrain.synchronizers.local_steps.averaging import Averaging, Period
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
-from mpitrain.synchronizers.methods import checks
-from mpitrain.synchronizers.methods.cocod import OverlapUpdate
-from mpitrain.synchronizers.methods.diloco import DiLoCo, OuterSGD
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 

@@ -10,11 +10,7 @@ from mpitrain.compressors.sign_bits import Votes
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.rank_status import Summary
-from mpitrain.synchronizers.methods.momentum_exchange import (
-    Group,
-    MomentumExchange,
-    check_no_compressor,
-)
+from mpitrain.synchronizers.momentum_exchange import Group, MomentumExchange, check_no_compressor
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 

@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 import torch
 
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.asynchronous.background import AsyncMethod, Report
 from mpitrain.synchronizers.asynchronous.parameter_server import ParameterServers
 from mpitrain.synchronizers.asynchronous.update_buffer import BufferPart, buffer_parts, part_bytes
@@ -13,7 +14,6 @@ from mpitrain.synchronizers.inner.master_weights import on_master_weights
 from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import synchronize_devices, wait
-from mpitrain.synchronizers.methods import checks
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 

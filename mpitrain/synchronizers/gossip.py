@@ -11,10 +11,10 @@ from mpitrain.compressors import list_compressors
 from mpitrain.compressors.protocol import traits_of
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.decentralized import matcha, topology
 from mpitrain.synchronizers.decentralized.gossip_mixing import GossipMixing, relative_error
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
-from mpitrain.synchronizers.methods import checks
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 

@@ -6,11 +6,11 @@ from math import inf
 from mpitrain.compressors.fast_sgd import FastSGD, check_options
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
+from mpitrain.synchronizers import checks
+from mpitrain.synchronizers.diloco import DiLoCo, OuterSGD
 from mpitrain.synchronizers.local_steps.averaging import Averaging, Period
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.replica import Replica
-from mpitrain.synchronizers.methods import checks
-from mpitrain.synchronizers.methods.diloco import DiLoCo, OuterSGD
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.transports.compressed import CompressedTransport

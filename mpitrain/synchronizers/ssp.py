@@ -5,6 +5,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.asynchronous.delayed_reduce import (
     PipelinedMethod,
     check_no_feedback,
@@ -13,7 +14,6 @@ from mpitrain.synchronizers.asynchronous.delayed_reduce import (
 from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import Flats, clone
-from mpitrain.synchronizers.methods import checks
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 
