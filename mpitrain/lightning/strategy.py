@@ -491,7 +491,8 @@ class MPITrainStrategy(DDPStrategy):
             self._resume(entry)
         super().load_optimizer_state_dict(checkpoint)
         if method_state is not None and self.method is not None:
-            self.method.load_state_dict(method_state)
+            with self.method._strategy.state.keeping_pieces():
+                self.method.load_state_dict(method_state)
         elif method_state is not None and method_state["kept"]:
             rank_zero_warn(
                 "the checkpoint's residuals or outer momentum are dropped: MPITrainStrategy has no "

@@ -165,9 +165,7 @@ class OuterSGD(OuterUpdate):
         replica.apply_delta(steps=self._compute_step(replica))
 
     def gather_state(self, replicas: Sequence[Replica]) -> None:
-        if isinstance(self._velocity, DividedMomentum):
-            self._velocity.prepare_state_dict()
-        else:
+        if isinstance(self._velocity, OuterMomentum):
             self._velocity.gather(replicas)
 
     def _compute_step(self, replica: Replica) -> list[OuterStep]:

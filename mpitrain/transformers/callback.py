@@ -255,7 +255,8 @@ class Callback(TrainerCallback):
             if sharded or saved is not None:
                 self._warn(f"dropping the method state in {name!r}: no method is active")
         elif saved is not None:
-            self.hook.load_state_dict(saved)
+            with self.hook._strategy.state.keeping_pieces():
+                self.hook.load_state_dict(saved)
         elif not (sharded and checkpoints.load_sharded_method(self.hook, checkpoint.folder)):
             self._warn(f"{name!r} has no method state; the method starts from zero")
 

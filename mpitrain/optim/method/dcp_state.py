@@ -23,6 +23,7 @@ from mpitrain.utils.user_code import warn
 
 USE_STATEFUL = "with torch.distributed.checkpoint, save and load the result of stateful()"
 OWN_KEYS = 64  # so many are always stored: DCP refuses a missing key, as of an added rank
+WITHIN_ROUND = "age", "anchors", "orders"
 StateDict = dict[str, Any]
 Template = Mapping[tuple[str, str], Tensor]  # the parameter of each (kind, key) that will be stored
 
@@ -65,7 +66,7 @@ def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
             kept.setdefault(kind, {})[unwrapped_name(key)] = zeros.contiguous()
     names, rounds = [*state["names"], (record,)], dict(state["rounds"])
     if "way" in rounds:  # these keys exist only within a round
-        rounds["way"] = {k: x for k, x in rounds["way"].items() if k not in ("age", "anchors")}
+        rounds["way"] = {k: x for k, x in rounds["way"].items() if k not in WITHIN_ROUND}
     return {"names": names, "owner": state["owner"], "rounds": rounds, "kept": kept}
 
 

@@ -183,8 +183,8 @@ class MethodState:
             if kind in RESIDUALS:
                 part.average(mean)
         self._carryover.average(mean)
-        for state in self.division.states if self.division else ():
-            state.prepare_state_dict()
+        if self.division is not None:
+            self.division.prepare_state_dicts()
         if self._is_new and any(codec.feedback for codec in self._codecs.values()):
             self.expected.add("residuals")  # `full_state_dict` may be the template of a load
         self.averaged = True
@@ -288,6 +288,7 @@ class MethodState:
         owner, rank, size = state["owner"], self._comm.rank, self._comm.size
         copied = renamed(self._copy(state), names)
         if owner and self.division and (residuals := copied["kept"].get("moves")):
+            # A rank's own residuals are partial, also those of an undivided run.
             residuals.setdefault(outer_momentum.OWNER_KEY, torch.tensor(owner, device="cpu"))
         dropped = self.load(copied)
         self.averaged = owner is None

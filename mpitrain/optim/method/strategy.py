@@ -219,7 +219,7 @@ class Strategy:
                 companions=self._sync,
                 average_model=self._average_model,
                 shardings=self.shardings,
-                divide_state=self._divide_state,
+                divide_state=partial(self._divide_state, model),
             )
             if jobs:
                 self.rounds = jobs._attach(tools, model, options)
@@ -305,17 +305,18 @@ class Strategy:
             transport.side_stream = self._single_queue or safe
         return transport
 
-    def _divide_state(self) -> NodeDivision | None:
+    def _divide_state(self, model: torch.nn.Module) -> NodeDivision | None:
         """Return the means for a node's ranks to divide the state of the rounds. Collective."""
         comm, params = self._comm, self._params
         exchanges_shards = self.between_nodes and _compresses_between_nodes(comm, self._options)
-        if not (exchanges_shards and can_divide(params, self.codecs.values())):
+        if not (exchanges_shards and can_divide(model, params, self.codecs.values())):
             return None
         node_comm = _node_comm(comm)
         hierarchy = self._hierarchy or open_hierarchy(comm, node_comm, [], self._open_channel)
         hierarchy = replace(hierarchy, divided=True)
         self.state.division = NodeDivision(
             comm=comm,
+            node_comm=node_comm,
             peers=cross_comm(comm),
             hierarchy=hierarchy,
             params=params,

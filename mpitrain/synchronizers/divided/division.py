@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+from torch.nn import Embedding, EmbeddingBag, Module
 
 from mpitrain.compressors import Compressor, traits_of
 from mpitrain.compressors.hierarchical import Hierarchy, node_split
 from mpitrain.compressors.stats import Meter
 from mpitrain.synchronizers.divided.layout import Cut, ShardLayout
-from mpitrain.synchronizers.local_steps.replica import aliases
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils import flatten
+from mpitrain.utils.digests import digest
 from mpitrain.utils.protocols import Comm, wait_for_transfer
+from mpitrain.utils.subclasses import data_of, is_wrapper
 
 if TYPE_CHECKING:
     from mpitrain.synchronizers.divided.state import DividedState
@@ -24,14 +27,23 @@ if TYPE_CHECKING:
 PACKED_BYTES = 1 << 18  # shorter pieces are broadcast together
 
 
-def can_divide(params: Sequence[Tensor], codecs: Iterable[Compressor]) -> bool:
-    """Say whether each rank can run a round on its own pieces.
+def can_divide(model: Module, params: Sequence[Tensor], codecs: Iterable[Compressor]) -> bool:
+    """Say whether each rank can run a round on its own pieces."""
+    # Some compressors need whole tensors, and we do not know what those of other packages need.
+    if not all(traits_of(codec).is_built_in and node_split(codec) for codec in codecs):
+        return False
+    # Their forward pass changes the weights, on each rank in other rows.
+    embeddings = (x for x in model.modules() if isinstance(x, Embedding | EmbeddingBag))
+    if any(embedding.max_norm is not None for embedding in embeddings):
+        return False
+    return len({param.device for param in params}) == 1 and not _overlap(params)
 
-    Parameters that share memory would get several owners. Some compressors need whole tensors, and
-    we do not know what those of other packages need.
-    """
-    splits = all(traits_of(codec).is_built_in and node_split(codec) for codec in codecs)
-    return splits and len({param.device for param in params}) == 1 and not aliases(params)
+
+def _overlap(params: Sequence[Tensor]) -> bool:
+    """Return whether parameters share memory, whose elements would get several owners."""
+    tensors = (x for param in params for x in data_of(param) if not is_wrapper(x) and x.numel())
+    spans = sorted((tensor.data_ptr(), tensor.nbytes) for tensor in tensors)
+    return any(start + nbytes > following for (start, nbytes), (following, _) in pairwise(spans))
 
 
 @dataclass
@@ -39,6 +51,7 @@ class NodeDivision:
     """What the divided parts of one synchronizer share."""
 
     comm: Comm
+    node_comm: Comm
     peers: Comm | None  # the ranks with this rank's shard, one on each node; None without a shard
     hierarchy: Hierarchy
     params: Sequence[Tensor]
@@ -46,6 +59,7 @@ class NodeDivision:
     meter: Meter
     new_transport: Callable[[], CompressedTransport]  # with `hierarchy`
     keeps_pieces: bool = False  # for `Checkpoints`, which needs no whole tensors
+    weights_differ: bool = False  # between the ranks of this node; see `compare_weights`
     layouts: list[ShardLayout] = field(default_factory=list)  # of each fragment
     states: list[DividedState] = field(default_factory=list)  # outer momentum and residuals
 
@@ -74,6 +88,17 @@ class NodeDivision:
         self.lay_out(orders)
         for state in self.states:
             state.follow_layouts()
+
+    def prepare_state_dicts(self) -> None:
+        """Make those states complete that are equal on all nodes. Collective."""
+        for state in self.states:
+            if state.is_equal_on_all_nodes:
+                state.prepare_state_dict()
+
+    def compare_weights(self, params: Iterable[Tensor]) -> None:
+        """See whether the node's ranks differ, as by random rounding or noise. Collective there."""
+        own = hash(tuple(map(digest, params)))
+        self.weights_differ = len(set(self.node_comm.all_gather_object(own))) > 1
 
     def layout_of(self, order: Sequence[int]) -> ShardLayout:
         return next(layout for layout in self.layouts if list(layout.cuts) == list(order))

@@ -6,6 +6,8 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from mpitrain.comm.metered import metered
+from mpitrain.comm.replicas import average_tensors
 from mpitrain.gradients.arena import flat_view
 from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.layout import ShardArena
@@ -52,6 +54,13 @@ class DividedReplica(Replica):
             with torch.no_grad():
                 for index, copy in copies.items():
                     self.all_params[index].copy_(copy)
+
+    def compute_delta(self) -> None:
+        division = self._division
+        if division.weights_differ:  # or only each piece's owner would count
+            node_comm = metered(division.node_comm, division.meter)
+            average_tensors([self._flat(index) for index in self._cuts], node_comm)
+        super().compute_delta()
 
     def share_params(self) -> None:
         flats = ((self._flat(index), cut) for index, cut in self._cuts.items())

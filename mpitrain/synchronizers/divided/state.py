@@ -2,8 +2,8 @@
 
 In a state dict, a parameter's tensor has one of three forms:
 
-    whole     after `gather`, until the next step; it is in host memory
-    a piece   a `TensorPiece`, while `NodeDivision.keeps_pieces`
+    whole     from a gather or a load until the next step; it is in host memory
+    a piece   a `TensorPiece`, while `NodeDivision.keeps_pieces`, when neither makes it whole
     partial   whole, with zeros for the other ranks' elements; OWNER_KEY marks such a dict
 
 Whole and partial tensors load on any nodes, and without a division.
@@ -24,12 +24,14 @@ from mpitrain.synchronizers.local_steps.outer_momentum import OWNER_KEY, Pieces,
 from mpitrain.utils import flatten
 from mpitrain.utils.pieces import StoredTensor, TensorPiece
 
-AVERAGED_KEY = ":averaged"  # stored with partial residuals: `DividedResiduals.averaged`
+EVERY_RANK_KEY = ":every rank"  # stored with partial residuals: `DividedResiduals.on_every_rank`
 Tensors = dict[int, Tensor]  # by parameter index
 
 
 class DividedState(ABC):
     """A tensor for each parameter, of which the subclass stores this rank's pieces."""
+
+    is_equal_on_all_nodes = True
 
     def __init__(self, division: NodeDivision) -> None:
         self._division = division
@@ -52,12 +54,11 @@ class DividedState(ABC):
 
     def follow_layouts(self) -> None:
         """Keep the pieces of the division's layouts. Collective if these or the state are new."""
-        cuts = self._division.cuts
         self._complete()
-        if cuts != self._cuts:
+        if self._cuts != self._division.cuts:
             self.gather()
-        if cuts != self._cuts or self._whole.keys() & cuts.keys():
-            self._take_pieces(self._get_pieces(), self._whole)
+        if not self._cuts or self._whole.keys() & self._cuts.keys():
+            self._whole = self._take_pieces(self._whole)
 
     def gather(self) -> None:
         """Replace the pieces by whole tensors. Collective."""
@@ -103,23 +104,31 @@ class DividedState(ABC):
         self._partial = OWNER_KEY in tensors
         self._cuts = {}
         self._set_pieces({})
-        if not self._partial:
-            self._take_pieces({}, found)
+        if self._division.keeps_pieces and not self._partial:
+            found = self._take_pieces(found)
         self._whole = {index: _copy_to_host(tensor) for index, tensor in found.items()}
 
-    def _take_pieces(self, pieces: Tensors, whole: dict[int, Any]) -> None:
-        """Store `pieces` and those of `whole`, which keeps only what is in no layout."""
-        division, self._cuts = self._division, self._division.cuts
-        pieces = dict(pieces)
-        for index in sorted(whole.keys() & self._cuts.keys()):
-            tensor, cut = whole.pop(index), self._cuts[index]
-            if isinstance(tensor, StoredTensor) and cut.is_row_major:
-                piece = cut.piece(division.rank)
-                pieces[index] = tensor.read(piece.start, piece.stop).to(division.device, cut.dtype)
+    def _take_pieces(self, whole: dict[int, Any]) -> dict[int, Any]:
+        """Store the pieces that are missing. Return the rest of `whole`, which it empties."""
+        pieces, rest = dict(self._get_pieces()), {}
+        self._cuts = self._division.cuts
+        while whole:  # so that only one tensor at a time is in memory twice
+            index, tensor = whole.popitem()
+            if index not in self._cuts:
+                rest[index] = tensor
             elif index not in pieces:
-                tensor = tensor.whole() if isinstance(tensor, StoredTensor) else tensor
-                pieces[index] = division.piece_of(tensor, cut)
+                pieces[index] = self._piece_of(tensor, self._cuts[index])
         self._set_pieces(pieces)
+        return rest
+
+    def _piece_of(self, tensor: Tensor | StoredTensor, cut: Cut) -> Tensor:
+        division = self._division
+        if isinstance(tensor, StoredTensor) and cut.is_row_major:
+            piece = cut.piece(division.rank)
+            return tensor.read(piece.start, piece.stop).to(division.device, cut.dtype)
+        return division.piece_of(
+            tensor.whole() if isinstance(tensor, StoredTensor) else tensor, cut
+        )
 
     def _complete(self) -> None:
         if self._partial:
@@ -177,16 +186,17 @@ class DividedMomentum(DividedState):
 class DividedResiduals(DividedState):
     """The residuals in `buffers`, one for each fragment. Those of frozen parameters are dropped.
 
-    As in a hierarchical exchange, a node's residual is the mean over its ranks. A piece thus counts
-    for its owner only, but after an average over all ranks, it counts for each rank of the node.
+    As in a hierarchical exchange, a node's residual is the mean over its ranks. Usually only the
+    owner has a piece, so on a node of two ranks, a piece of 0.2 stands for 0.1. After an average
+    over all ranks, each rank would have it, and 0.2 stands for 0.2 until it is sent.
 
     Attributes:
-        averaged: The indices of the parameters whose pieces count for each rank.
+        on_every_rank: The indices of the parameters whose pieces are of the second kind.
     """
 
     def __init__(self, division: NodeDivision, buffers: Sequence[ResidualBuffer]) -> None:
         super().__init__(division)
-        self.averaged: set[int] = set()
+        self.on_every_rank: set[int] = set()
         self._buffers = buffers
         self._keys = [str(index) for index in range(len(division.params))]
 
@@ -210,13 +220,13 @@ class DividedResiduals(DividedState):
 
     def follow_layouts(self) -> None:
         super().follow_layouts()
-        self._whole = {}
-        self.averaged &= self._cuts.keys()
+        self._whole, self.is_equal_on_all_nodes = {}, False  # a step follows
+        self.on_every_rank &= self._cuts.keys()
 
-    def pop_averaged(self, indices: Sequence[int]) -> Tensors:
+    def pop_on_every_rank(self, indices: Sequence[int]) -> Tensors:
         """Return the pieces among `indices` that count for each rank, which is to send them now."""
-        found = self.averaged.intersection(indices)
-        self.averaged -= found
+        found = self.on_every_rank.intersection(indices)
+        self.on_every_rank -= found
         pieces = self._get_pieces() if found else {}
         return {index: pieces[index] for index in found}
 
@@ -226,17 +236,19 @@ class DividedResiduals(DividedState):
 
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over all ranks, with one bucket at a time whole. Collective."""
-        if self._division.layouts:
-            self._complete()
-            if not self._cuts:
-                self._take_pieces({}, self._whole)
+        if self.is_equal_on_all_nodes:
+            return
+        self._complete()
+        if not self._cuts:
+            self._whole = self._take_pieces(self._whole)
         pieces = self._get_pieces()
         metas = {self._meta(index): index for index in pieces}
         for bucket in flatten.buckets(metas):
             self._average({metas[meta]: pieces[metas[meta]] for meta in bucket}, all_reduce_mean)
-        frozen = self.averaged - pieces.keys()  # the program may unfreeze them before it steps
+        frozen = self.on_every_rank - pieces.keys()  # the program may unfreeze them before it steps
         self._whole = {index: x for index, x in self._whole.items() if index in frozen}
-        self.averaged.update(pieces)
+        self.on_every_rank.update(pieces)
+        self.is_equal_on_all_nodes = True
 
     def _meta(self, index: int) -> Tensor:
         return torch.empty(self._cuts[index].shape, dtype=self._cuts[index].dtype, device="meta")
@@ -247,7 +259,7 @@ class DividedResiduals(DividedState):
         mean = next(iter(pieces.values())).new_zeros(sum(counts))
         flats = dict(zip(pieces, mean.split(counts), strict=True))
         own = {index: flats[index][cut.piece(rank)] for index, cut in cuts.items()}
-        for index in self.averaged & pieces.keys():  # the node's other ranks have these too
+        for index in self.on_every_rank & pieces.keys():  # the node's other ranks have these too
             own[index].copy_(pieces[index])
         whole = zip(flats.values(), cuts.values(), strict=True)
         self._division.broadcast_pieces(whole, "residuals", other=True)
@@ -259,9 +271,9 @@ class DividedResiduals(DividedState):
 
     def state_dict(self, names: Sequence[str]) -> dict[str, Any]:
         state = super().state_dict(names)
-        if OWNER_KEY in state and self.averaged:
-            state[AVERAGED_KEY] = torch.tensor(sorted(self.averaged), device="cpu")
-        if state or self._division.codecs and self._division.layouts:
+        if OWNER_KEY in state and self.on_every_rank:
+            state[EVERY_RANK_KEY] = torch.tensor(sorted(self.on_every_rank), device="cpu")
+        if state or self._division.codecs.keys() & self._division.cuts.keys():
             state[STEPS_KEY] = torch.tensor(self._buffers[-1].steps, device="cpu")
         return state
 
@@ -269,10 +281,13 @@ class DividedResiduals(DividedState):
         super().load_state_dict(names, tensors)
         for buffer in self._buffers:
             buffer.steps = int(tensors.get(STEPS_KEY, 0))
+        self.is_equal_on_all_nodes = not self._partial
         if self._partial:
-            self.averaged = set(tensors[AVERAGED_KEY].tolist() if AVERAGED_KEY in tensors else ())
+            self.on_every_rank = set(
+                tensors[EVERY_RANK_KEY].tolist() if EVERY_RANK_KEY in tensors else ()
+            )
         else:
-            self.averaged = {index for index, name in enumerate(names) if name in tensors}
+            self.on_every_rank = {index for index, name in enumerate(names) if name in tensors}
 
 
 def _copy_to_host(tensor: Tensor | StoredTensor) -> Tensor:

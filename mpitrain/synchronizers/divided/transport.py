@@ -55,7 +55,8 @@ class DividedTransport:
         """Turn this rank's compressed shards in `arena` into its node's term of the mean."""
         comm = self._division.comm
         self._transport.begin(arena.layout.without_memory, adds)  # type: ignore[arg-type]
-        residuals = self._state.pop_averaged([slot.index for slot in arena.slots if slot.used])
+        used = [slot.index for slot in arena.slots if slot.used]
+        residuals = self._state.pop_on_every_rank(used)
         for slot in (slot for slot in arena.slots if slot.bucket.kind[2] is not None):
             _average_within_node(slot.view, residuals.get(slot.index), comm)
         compressed = {kind: flat for kind, flat in arena.flats.items() if kind[2] is not None}

@@ -237,6 +237,7 @@ class Averaging(LocalMethod):
         self._full_rounds = self._short_rounds = 0  # of this process
         self._anchors_equal = self._warned = False
         self._loaded_anchors: dict[int, torch.Tensor] = {}  # of a state saved within a round
+        self._loaded_orders: list[list[int]] = []  # by which a node had divided these
 
     @property
     def resumable(self) -> bool:
@@ -250,14 +251,16 @@ class Averaging(LocalMethod):
         if not self._fragments:
             parts = zip(map(self._new_replica, orders), self._transports, self._outers, strict=True)
             self._fragments = [Fragment(*each) for each in parts]
-        if self._outer.repartitions:
+        if self._outer.repartitions or self._division:
             self._repartition(orders)
         for fragment in self._fragments:
             fragment.replica.load_anchors(self._loaded_anchors)
-        self._anchors_equal, self._loaded_anchors = False, {}
+        self._anchors_equal, self._loaded_anchors, self._loaded_orders = False, {}, []
 
     def _orders(self) -> list[list[int]]:
         """Return the parameter indices of each fragment, for rounds that begin now."""
+        if self._loaded_orders:
+            return self._loaded_orders
         if self._fragments and not self._outer.repartitions:
             return [fragment.replica.indices for fragment in self._fragments]
         tools = self._tools
@@ -369,12 +372,14 @@ class Averaging(LocalMethod):
         )
 
     def gather_state(self) -> None:
-        self._release_pieces()
+        if self._division:
+            self._release_anchors()
+            self._division.prepare_state_dicts()
         self._outer.gather_state([fragment.replica for fragment in self._fragments])
 
-    def _release_pieces(self) -> None:
+    def _release_anchors(self) -> None:
         """Free divided anchors until the next `snapshot`, which may divide them differently."""
-        for fragment in self._fragments if self._division else ():
+        for fragment in self._fragments:
             fragment.replica.release()
 
     def state_dict(self) -> dict[str, Any]:
@@ -384,6 +389,10 @@ class Averaging(LocalMethod):
             state["anchors"] = self._loaded_anchors or dict(
                 item for part in self._fragments for item in part.replica.anchors_by_index().items()
             )
+            if self._division:  # a rank knows only the anchors of its own pieces
+                state["orders"] = self._loaded_orders or [
+                    x.replica.indices for x in self._fragments
+                ]
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -394,7 +403,10 @@ class Averaging(LocalMethod):
         self._age = min(state.get("age", 0), self._period.every - 1)  # the period may be shorter
         self._loaded_anchors, self.in_sync = state.get("anchors", {}), "age" not in state
         if self._division:  # the state that is loaded next is cut to these layouts
-            self._release_pieces()
+            orders, count = state.get("orders", []), len(self._tools.params)
+            fits = len(orders) == self._parts and all(i < count for each in orders for i in each)
+            self._loaded_orders = orders if fits else []
+            self._release_anchors()
             self._division.lay_out(self._orders())
 
     def _new_replica(self, order: Sequence[int]) -> Replica:
@@ -431,8 +443,11 @@ class Averaging(LocalMethod):
         if division is None:
             tools.meter.send(broadcast_anchors(replicas, tools.comm), 1)
             return
-        count = sum(param.numel() for replica in replicas for param in replica.whole_params)
-        compare([("the number of trained elements", str(count))], tools.comm)
+        params = [param for replica in replicas for param in replica.whole_params]
+        compare(
+            [("the number of trained elements", str(sum(map(torch.numel, params))))], tools.comm
+        )
+        division.compare_weights(params)
         if division.peers is not None:
             nbytes, nodes = broadcast_anchors(replicas, division.peers), division.peers.size
             tools.meter.message(nbytes * (nodes - 1) / nodes, route="nodes")

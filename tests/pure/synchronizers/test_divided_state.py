@@ -5,6 +5,7 @@ The oracle for the bits is the same run without a division, which other tests co
 
 import copy
 import gc
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -199,3 +200,61 @@ def test_the_state_dict_of_rank_0_has_the_whole_outer_momentum(momentum):
         return train(net, opt, range(4, 8))
 
     assert_equal(on(EVEN, program), undivided(EVEN, program))
+
+
+@pytest.mark.parametrize("before", ["load", "save", "synchronize"])
+def test_a_complete_state_dict_stays_complete_until_the_next_step(before, tmp_path):
+    def program(comm):
+        net, opt = start(comm)
+        train(net, opt, range(4))
+        with mt.Checkpoints(tmp_path, comm=comm) as checkpoints:
+            if before == "synchronize":
+                checkpoints.save(4, model=net, optimizer=opt)
+                opt.synchronize()
+            elif before == "save":
+                opt.full_state_dict()
+                checkpoints.save(4, model=net, optimizer=opt)
+            else:
+                opt.load_state_dict(opt.full_state_dict())
+        own = copy.deepcopy(opt.state_dict()["mpitrain"]["method"])
+        assert own["owner"] is None
+        assert_equal(own["kept"], opt.full_state_dict()["mpitrain"]["method"]["kept"])
+
+    on(EVEN, program)
+
+
+def test_own_state_dicts_within_a_round_resume_after_a_layer_was_frozen():
+    def program(comm, restarts):
+        net, opt = start(comm, DILOCO)
+        train(net, opt, range(2))
+        net[0].requires_grad_(False)
+        train(net, opt, range(2, 3))
+        if restarts:
+            weights, state = copy.deepcopy((net.state_dict(), opt.state_dict()))
+            net, opt = start(comm, DILOCO)
+            net[0].requires_grad_(False)
+            net.load_state_dict(weights)
+            opt.load_state_dict(state)
+        return train(net, opt, range(3, 6))
+
+    assert_equal(*(on(EVEN, partial(program, restarts=each)) for each in (True, False)))
+
+
+def test_weights_that_differ_within_a_node_are_all_averaged():
+    def program(comm):
+        net, opt = start(comm, DILOCO)
+        for step in 0, 2:
+            train(net, opt, [step])
+            net[0].weight.data.add_(0.01 * comm.rank**2)
+            train(net, opt, [step + 1])
+        return values(net)
+
+    assert_equal(on(UNEVEN, program), undivided(UNEVEN, program), atol=1e-12)
+
+
+def test_renormalized_embeddings_and_overlapping_parameters_are_not_divided():
+    memory = torch.zeros(8)
+    halves, overlapping = [memory[:4], memory[4:]], [memory[:5], memory[4:]]
+    assert strategy.can_divide(torch.nn.Embedding(2, 2), halves, [])
+    assert not strategy.can_divide(torch.nn.Embedding(2, 2, max_norm=1), halves, [])
+    assert not strategy.can_divide(torch.nn.Embedding(2, 2), overlapping, [])
