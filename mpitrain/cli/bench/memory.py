@@ -37,14 +37,14 @@ METHODS = "alone,ddp,dense,local_sgd(every=2),diloco(every=2),asp"
 M_MMAP_THRESHOLD = -3  # of mallopt(3)
 RESET_PEAK = Path("/proc/self/clear_refs")
 DESCRIPTION = """Measure the peak resident memory of a rank without its imports, as a multiple of
-the model: by default float32 linear layers on the CPU, trained with AdamW. Parameters, gradients
+the model, which is trained in float32 on the CPU with AdamW. Parameters, gradients
 and moments make 4. The columns are a new run, its save, and a run that resumes from it, on the
 largest rank. Freed tensors return to the system at once, so gaps in the heap are not counted."""
 OPTIONS = {
     "--methods LIST": "alone (no communication), ddp (over gloo), a schedule, or a method such as "
     "dense or diloco(every=2)+int8; ddp+METHOD registers a method with DDP over mpitrain",
-    "--model NAME": "linear, or llama: Llama's shapes with fused AdamW, by default 8 layers of "
-    "width 512 for 8 steps",
+    "--model NAME": "linear, or llama: Llama's shapes with fused AdamW, and unless you give them, "
+    "8 layers of width 512 and 8 steps",
     "--layers N": "layers of the model",
     "--width N": "width of the model",
     "--steps N": "steps of each run",
