@@ -8,7 +8,14 @@ import time
 from mpitrain import trace
 from mpitrain.checkpoint import ranks
 from mpitrain.checkpoint.agree import on_all, on_root
-from mpitrain.checkpoint.contents import dtensors, hyperparameters, names, per_rank, streams
+from mpitrain.checkpoint.contents import (
+    divided,
+    dtensors,
+    hyperparameters,
+    names,
+    per_rank,
+    streams,
+)
 from mpitrain.checkpoint.contents.save_check import find_refusals, watch_optimizers
 from mpitrain.checkpoint.contents.training_state import TrainingState
 from mpitrain.checkpoint.format.layout import file_name, step_of
@@ -57,6 +64,8 @@ class Checkpoints:
             alone. Default: True on Lustre, GPFS, local file systems and a single node.
         local: A directory in each node's memory or on its disk, such as "/dev/shm", for `snapshot`.
             It may differ between nodes. With it all ranks take part, under torchrun too.
+        keep_divided: With `between="nodes"`, True saves host memory: each rank keeps only its share
+            of the method's state after a save or a load, also in its own `state_dict()`.
 
     Attributes:
         skipped (list): `(name, reason)` of each damaged checkpoint that the last `load` skipped.
@@ -68,7 +77,8 @@ class Checkpoints:
     """
 
     def __init__(self, directory, keep=3, mode="shared", comm=None, keep_every=None, coherent=None,
-                 local=None):
+                 local=None, keep_divided=False):
+        self._keep_divided = _checked_flag("keep_divided", keep_divided)
         if coherent is not None and type(coherent) is not bool:
             raise UsageError(f"coherent={coherent!r}: give True, False, or None to decide by the "
                              "type of the file system")
@@ -157,7 +167,9 @@ class Checkpoints:
             raise UsageError("blocking=False cannot be used with mode='collective', because the "
                              "background writer processes have no MPI; use mode='shared'")
         if not blocking and self._can_hand_over(model):
-            return self._hand_over(step, parts)
+            pending = self._hand_over(step, parts)
+            self._gather_pieces(parts)
+            return pending
         name = save_now(self._comm, self._directory, self.mode, step, parts, self._single_writer,
                         lambda path: self._pruner.before_commit(path, file_name(step)))
         self._continue_at(step)
@@ -167,7 +179,12 @@ class Checkpoints:
                 self._pruner.after_commit(name, step, self._comm.size, time.monotonic() - begun)
         if self._snapshots:
             self._snapshots.saved(step)
+        self._gather_pieces(parts)
         return self._directory.file(name)
+
+    def _gather_pieces(self, parts):
+        if not self._keep_divided:
+            divided.gather_pieces(parts, self._comm.size)
 
     @trace.spanned("checkpoint")
     def snapshot(self, step, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
@@ -198,6 +215,7 @@ class Checkpoints:
             "model": model, "optimizer": names.as_one_optimizer(optimizer),
             "scheduler": scheduler, "scaler": scaler, "data": data, "extra": extra, "state": state,
             "streams": self._streams, "differing": self._differing})
+        self._gather_pieces({"optimizer": names.as_one_optimizer(optimizer), "state": state})
         if self._snapshots.newest_step == step:  # it was not dropped
             if step < self._step:
                 self._finish()
@@ -317,6 +335,8 @@ class Checkpoints:
         with self._comm.announce("a checkpoint"):
             settings = hyperparameters.settings_of(parts)
         records = None if index is None else load_parts(self._comm, index, parts, self._streams)
+        if index is not None:
+            self._gather_pieces(parts)
         with self._comm.announce("a checkpoint"):
             hyperparameters.resolve(settings, records, keep_settings, warns=self._comm.rank == 0)
 
@@ -465,6 +485,12 @@ class Checkpoints:
         finally:
             if self._comm.rank == 0:
                 os.unlink(self._directory.file(token))
+
+
+def _checked_flag(name, value):
+    if type(value) is not bool:
+        raise UsageError(f"{name}={value!r}: give True or False")
+    return value
 
 
 def _check_step(step):

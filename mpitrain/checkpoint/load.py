@@ -92,7 +92,7 @@ def load_parts(comm, index, parts, own=()):
     """
     with contextlib.ExitStack() as stack:
         for item in parts["optimizer"], *(parts.get("state") or {}).values():
-            stack.enter_context(divided.keeping_pieces(item))
+            stack.enter_context(divided.keeping_pieces(item, comm.size))
         return _load_parts(comm, index, parts, own)
 
 

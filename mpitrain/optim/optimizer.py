@@ -567,6 +567,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         parts = self._coordinator
         return parts.strategy.state.keeping_pieces() if parts else nullcontext()
 
+    def _gather_pieces(self) -> None:
+        if self._coordinator is not None:
+            self._coordinator.strategy.state.gather_pieces()
+
     def _pin_buckets(self) -> None:
         """`Checkpoints` calls it before it stores the buckets. Collective."""
         self._parts.pin_buckets()

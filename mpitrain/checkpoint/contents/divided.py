@@ -5,7 +5,7 @@ tensors.
 """
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from mpitrain.checkpoint.format.tree import decode
@@ -25,13 +25,26 @@ def keeping_pieces(item: object, size: int | None = None) -> Iterator[None]:
 
     size: The number of ranks that save. An object that spans more ranks gives whole tensors.
     """
-    members: list[Any] = members_of(item) if hasattr(item, "param_groups") else [item]
     with contextlib.ExitStack() as stack:
-        for member in filter(has_pieces, members):
-            own_size = getattr(getattr(member, "comm", None), "size", 1)
-            if size is None or own_size <= size:
-                stack.enter_context(member._keeping_pieces())
+        for member in _members_with_pieces(item, size):
+            stack.enter_context(member._keeping_pieces())
         yield
+
+
+def gather_pieces(parts: Mapping[str, Any], size: int) -> None:
+    """Make the state whole after a save or a load, for a later `state_dict()`. Collective."""
+    objects = parts.get("state") or {}
+    for item in parts["optimizer"], *(objects[name] for name in sorted(objects)):
+        for member in _members_with_pieces(item, size):
+            if hasattr(member, "_gather_pieces"):
+                member._gather_pieces()
+
+
+def _members_with_pieces(item: object, size: int | None) -> Iterator[Any]:
+    members: list[Any] = members_of(item) if hasattr(item, "param_groups") else [item]
+    for member in filter(has_pieces, members):
+        if size is None or getattr(getattr(member, "comm", None), "size", 1) <= size:
+            yield member
 
 
 def read_plan(reader: Reader, optimizer: Any, document: Any) -> Any:

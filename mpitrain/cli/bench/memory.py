@@ -165,7 +165,8 @@ def measure(method: str, args: argparse.Namespace, meter: PeakMeter) -> list[flo
         return run(method, args, meter, None)
     made = tempfile.mkdtemp(prefix="bench-memory-", dir=args.directory) if comm.rank == 0 else ""
     try:
-        with mpitrain.Checkpoints(comm.broadcast_object(made), comm=comm) as checkpoints:
+        directory = comm.broadcast_object(made)
+        with mpitrain.Checkpoints(directory, comm=comm, keep_divided=True) as checkpoints:
             peaks = run(method, args, meter, checkpoints) + run(method, args, meter, checkpoints)
             # Or the launcher would report a resumed run that has saved nothing.
             checkpoints.save(2 * args.steps, model=torch.nn.Identity())

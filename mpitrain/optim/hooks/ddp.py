@@ -222,6 +222,9 @@ class DDPState(RegisteredMethod):
         """`Checkpoints` saves and loads within it; see `utils.pieces`."""
         return self._strategy.state.keeping_pieces()
 
+    def _gather_pieces(self) -> None:
+        self._strategy.state.gather_pieces()
+
     def _is_out_of_batches(self) -> bool:
         return torch_compat.is_out_of_batches(self._ddp())
 

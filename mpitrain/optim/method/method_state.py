@@ -132,6 +132,11 @@ class MethodState:
         finally:
             self.division.keeps_pieces = False
 
+    def gather_pieces(self) -> None:
+        """Make divided state complete, after an average or a load. Collective."""
+        if self.division is not None:
+            self.division.prepare_state_dicts()
+
     def join_pieces(self, state: dict[str, Any]) -> None:
         """Make each `TensorPiece` of `state` whole on the first rank of each node. Collective."""
         if self.division is None:
@@ -183,8 +188,7 @@ class MethodState:
             if kind in RESIDUALS:
                 part.average(mean)
         self._carryover.average(mean)
-        if self.division is not None:
-            self.division.prepare_state_dicts()
+        self.gather_pieces()
         if self._is_new and any(codec.feedback for codec in self._codecs.values()):
             self.expected.add("residuals")  # `full_state_dict` may be the template of a load
         self.averaged = True

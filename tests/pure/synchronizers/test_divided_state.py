@@ -111,7 +111,8 @@ def test_a_node_holds_its_state_once_also_after_a_save_and_a_load(name, models, 
             net = torch.nn.ParameterList([torch.zeros(300, 512)])
             opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters()), net, comm, **options)
             counts = []
-            with mt.Checkpoints(tmp_path / str(len(options)), comm=comm) as checkpoints:
+            directory = tmp_path / str(len(options))
+            with mt.Checkpoints(directory, comm=comm, keep_divided=True) as checkpoints:
                 for action in checkpoints.save, checkpoints.load, None:
                     opt.step(), opt.step()
                     if action:
@@ -133,7 +134,7 @@ def test_a_checkpoint_resumes_on_any_nodes_as_without_a_division(name, tmp_path)
     def save(comm):
         net, opt = start(comm, METHODS[name])
         train(net, opt, range(6))
-        with mt.Checkpoints(tmp_path, comm=comm) as checkpoints:
+        with mt.Checkpoints(tmp_path, comm=comm, keep_divided=True) as checkpoints:
             checkpoints.save(6, model=net, optimizer=opt)
         return train(net, opt, range(6, 12))
 
@@ -202,13 +203,18 @@ def test_the_state_dict_of_rank_0_has_the_whole_outer_momentum(momentum):
     assert_equal(on(EVEN, program), undivided(EVEN, program))
 
 
-@pytest.mark.parametrize("before", ["load", "save", "synchronize"])
+@pytest.mark.parametrize("before", ["load", "save", "synchronize", "checkpoint", "resume"])
 def test_a_complete_state_dict_stays_complete_until_the_next_step(before, tmp_path):
     def program(comm):
         net, opt = start(comm)
         train(net, opt, range(4))
-        with mt.Checkpoints(tmp_path, comm=comm) as checkpoints:
-            if before == "synchronize":
+        keep_divided = before in ("save", "synchronize")
+        with mt.Checkpoints(tmp_path, comm=comm, keep_divided=keep_divided) as checkpoints:
+            if before in ("checkpoint", "resume"):
+                checkpoints.save(4, model=net, optimizer=opt)
+                if before == "resume":
+                    checkpoints.load(model=net, optimizer=opt)
+            elif before == "synchronize":
                 checkpoints.save(4, model=net, optimizer=opt)
                 opt.synchronize()
             elif before == "save":
