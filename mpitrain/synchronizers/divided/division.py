@@ -91,7 +91,7 @@ class NodeDivision:
 
     def prepare_state_dicts(self) -> None:
         """Make those states complete that are equal on all nodes. Collective."""
-        for state in self.states:
+        for state in reversed(self.states):  # the residuals free their memory only at their end
             if state.is_equal_on_all_nodes:
                 state.prepare_state_dict()
 
