@@ -14,7 +14,7 @@ MAIN_GUARD_HINT = (
     "a worker process started by forkserver or spawn (such as a DataLoader's) imports the "
     "program again: put the main code under `if __name__ == '__main__':`"
 )
-_failure_handler: Callable[[Exception], NoReturn] | None = None
+_failure_handler: Callable[[Exception], None] | None = None
 _unfinalized_handler: Callable[[BaseException | None], None] | None = None
 _shutdown_hooks: list[weakref.WeakMethod[Callable[[], None]]] = []
 exit_fails = threading.Event()  # set by `fail_at_exit`
@@ -68,7 +68,8 @@ def refuse_worker() -> NoReturn:
     os._exit(UNGUARDED_EXIT_CODE)
 
 
-def on_failure(function: Callable[[Exception], NoReturn]) -> None:
+def on_failure(function: Callable[[Exception], None]) -> None:
+    """Have `fail` call `function` first. It may end the process itself."""
     global _failure_handler
     _failure_handler = function
 

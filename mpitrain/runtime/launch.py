@@ -18,6 +18,7 @@ from mpitrain.runtime import (
     attempts,
     cleanup,
     cpu_binding,
+    exit_hooks,
     mpi_lifecycle,
     pmi_proxy,
     records,
@@ -124,6 +125,7 @@ def load_mpi(variables=os.environ, timeout=None, all_ranks=True):
                          variables.get("MPITRAIN_THREAD_LEVEL", "multiple"), THREAD_LEVELS)
     me = identity(variables)
     rdma.raise_memlock()
+    _record_fatal_errors(me, variables)
     try:
         import mpi4py
 
@@ -157,6 +159,24 @@ def load_mpi(variables=os.environ, timeout=None, all_ranks=True):
         mpi_lifecycle.abort_on_uncaught_exception()
     watch_forks()
     return MPI
+
+
+def _record_fatal_errors(me, variables):
+    """Tell `mpitrain launch` of an `exit_hooks.fail`, so that it ends the other ranks.
+
+    MPICH's mpiexec lets them run on if it reaps this process before it sees its socket close.
+    """
+    if _deferred or attempt(variables):  # `start` or the supervisor leaves the record
+        return
+    run_dir = launched(variables)
+    is_rank_of_launch = run_dir and _count(variables.get("MPITRAIN_SIZE")) == me.size
+    if not is_rank_of_launch or me.size == 1:
+        return
+
+    def record(error):
+        records.failed(run_dir, me.rank, type(error).__name__, str(error), "", 1)
+
+    exit_hooks.on_failure(record)
 
 
 def thread_level(MPI):

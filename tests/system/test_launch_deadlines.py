@@ -30,6 +30,16 @@ def test_a_hanging_mpi_init_is_warned_of_and_ends_the_job(run_launch, program):
     assert ended.code != 0 and ended.seconds < 100, ended
     for seconds in (1, 2):
         assert f"MPI_Init has not returned after {seconds} s; either another rank" in str(ended)
+    assert re.match(r"mpitrain launch: rank 0 of 2 on \S+ failed: Timeout", ended.errors[-1]), ended
+
+
+@pytest.mark.long
+def test_a_timeout_ends_the_job_although_mpiexec_misses_the_exit(run_launch):
+    # MPICH's mpiexec misses an exit now and then. Behind a shell that stays, it always does.
+    program = ["--", "sh", "-c", '"$@"; sleep 150', "sh", *PLAIN[1:]]
+    ended = run_launch(2, program, "init")
+    assert ended.code == 1 and ended.seconds < 100, ended
+    assert "failed: Timeout: MPI_Init has not returned after 2 s" in ended.errors[-1], ended
 
 
 @pytest.mark.each_mpi
