@@ -57,12 +57,14 @@ class AveragingScope:
         rng.restore(self.generators or {})
         self._own, self.generators = {}, None
 
-    def full_state_dict(self) -> dict[str, Any]:
+    def full_state_dict(self, keep_divided: bool) -> dict[str, Any]:
         """Return the method's state for a save, which averages the derived weights for good."""
         self._own = {}
         self._average(self._derived())
         with rng.preserved():
-            return self._method._state_for_writers()
+            if keep_divided:
+                return self._method._state_for_writers()
+            return self._method.full_state_dict()
 
     def synchronize(self) -> None:
         self.close()

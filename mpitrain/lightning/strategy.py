@@ -11,6 +11,7 @@ import signal
 import time
 import warnings
 from collections.abc import Mapping
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -84,6 +85,8 @@ class MPITrainStrategy(DDPStrategy):
             with another value is refused. Code and the contents of the data are not compared.
         resume: Whether a `fit` without a `ckpt_path` continues from `last_checkpoint`, the newest
             checkpoint of the trainer's `default_root_dir`.
+        keep_divided: With `between="nodes"`, True saves host memory: each rank keeps only its share
+            of the method's state after a save or a resume, also in `method.state_dict()`.
         **kwargs: The arguments of `DDPStrategy`, such as `process_group_backend`.
 
     Attributes:
@@ -96,6 +99,8 @@ class MPITrainStrategy(DDPStrategy):
         ```
     """
 
+    keep_divided = False  # for pickles of earlier releases
+
     def __init__(
         self,
         compressor: CompressorArgument = None,
@@ -103,6 +108,7 @@ class MPITrainStrategy(DDPStrategy):
         *,
         experiment: Any = None,
         resume: bool = False,
+        keep_divided: bool = False,
         **kwargs: Any,
     ) -> None:
         if kwargs.get("start_method", "popen") != "popen":  # its parent takes an exit for a crash
@@ -112,11 +118,13 @@ class MPITrainStrategy(DDPStrategy):
             )
         if resume not in (True, False):
             raise UsageError(f"resume={resume!r}: pass True, and the directory as default_root_dir")
+        if keep_divided not in (True, False):
+            raise UsageError(f"keep_divided={keep_divided!r}: pass True or False")
         check_name(experiment)
         within_job(synchronizer, "Lightning")
         super().__init__(**kwargs)
         self.compressor, self.synchronizer, self.experiment = compressor, synchronizer, experiment
-        self.resume = resume
+        self.resume, self.keep_divided = resume, keep_divided
         self.method: DDPState | FSDPState | None = None
         self._monitor: StopMonitor | None = None
         self._averaging: AveragingScope | None = None
@@ -397,7 +405,9 @@ class MPITrainStrategy(DDPStrategy):
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Synchronize the replicas: Lightning calls this first in every save, on all ranks."""
         self._save_began = time.monotonic()
-        self._method_state = self._averaging.full_state_dict() if self._averaging else None
+        self._method_state = None
+        if self._averaging is not None:
+            self._method_state = self._averaging.full_state_dict(self.keep_divided)
         return super().lightning_module_state_dict()
 
     def save_checkpoint(
@@ -491,7 +501,8 @@ class MPITrainStrategy(DDPStrategy):
             self._resume(entry)
         super().load_optimizer_state_dict(checkpoint)
         if method_state is not None and self.method is not None:
-            with self.method._strategy.state.keeping_pieces():
+            state = self.method._strategy.state
+            with state.keeping_pieces() if self.keep_divided else nullcontext():
                 self.method.load_state_dict(method_state)
         elif method_state is not None and method_state["kept"]:
             rank_zero_warn(

@@ -45,6 +45,10 @@ def test_on_two_ranks(launch, case):
     launch.check(case)
 
 
+def test_a_save_or_resume_leaves_whole_state_unless_it_is_kept_divided(environ, tmp_path):
+    check([*COMMAND, "launch", "-n", "3"], environ, tmp_path, on("gloo", "divided_state"))
+
+
 @pytest.mark.rare
 def test_it_works_on_three_ranks_with_every_kind_of_loader(environ, tmp_path):
     cases = on("mpitrain", f"{NAMES} sampler_options loaders")

@@ -349,6 +349,39 @@ def resume():
     assert trainer.code is None and trainer.global_step == EPOCHS * STEPS
 
 
+def divided_state():
+    """On three ranks, of which the first two are one node."""
+    method = {"synchronizer": mt.OneBitDiLoCo(every=2, between="nodes")}
+    states = []
+
+    def note_state(trainer, *_):
+        states.append(copy.deepcopy(trainer.strategy.method.state_dict()["kept"]))
+
+    def save_and_resume(name, method):
+        path = out / backend / name / "middle.ckpt"
+
+        def save(trainer, module, outputs, batch, index):
+            if index == 2 * ACCUMULATE - 1:
+                trainer.save_checkpoint(path)
+                note_state(trainer)
+
+        after_round = LambdaCallback(on_train_batch_end=save)
+        fit(name, Module(), method, max_epochs=1, callbacks=[after_round])
+        after_load = LambdaCallback(on_train_start=note_state)
+        resumed = fit(name, Module(), method, ckpt_path=path, callbacks=[after_load])
+        return resumed.lightning_module.state_dict(), torch.load(path)["mpitrain"]["method"]["kept"]
+
+    with mock.patch.dict(os.environ, GROUP_RANK=str(RANK // 2)):
+        weights, saved = save_and_resume("whole", method)
+        torch.testing.assert_close(states, [saved, saved], rtol=0, atol=0)
+
+        states.clear()
+        divided = save_and_resume("divided", method | {"keep_divided": True})
+        torch.testing.assert_close(divided, (weights, saved), rtol=0, atol=0)
+        if RANK == 1:  # there is one share, because the other node has one rank
+            assert [kept["moves"]["net.0.weight"].count_nonzero() for kept in states] == [0, 0]
+
+
 class Sampled(Module):
     """With mpitrain's batch sampler, which needs the process group."""
 
