@@ -40,8 +40,8 @@ SECTIONS = {  # names below `mpitrain`
     "Logging": "record Progress trace.span",
     "Compressors": "BF16 FP16 Int8 Int4 Int1 QSGD TernGrad Natural Sign EFSign OneBit TopK FastSGD "
     "GTopK RandomK Threshold DGC ScaleCom PowerSGD compressors.exchange.two_step",
-    "Synchronizers": "OneBitDiLoCo LocalSGD DiLoCo SparseLoCo CoCoD EASGD Gossip Stale SSP "
-    "Backup ASP MajorityVote OneBitAdam LASG",
+    "Synchronizers": "LeanDiLoCo OneBitDiLoCo LocalSGD DiLoCo SparseLoCo CoCoD EASGD Gossip "
+    "Stale SSP Backup ASP MajorityVote OneBitAdam LASG",
     "Errors": "errors",
 }
 RETURNED = {"Communicator", "Work", "Bound", "Traffic", "DDPState", "FSDPState"}  # not constructed

@@ -70,6 +70,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
         CoCoD,
         DiLoCo,
         Gossip,
+        LeanDiLoCo,
         LocalSGD,
         MajorityVote,
         OneBitAdam,
@@ -104,7 +105,7 @@ _HOMES = {
     "runtime.steps": "note_step",
     "shared_run.run": "SharedRun",
     "synchronizers": "ASP EASGD LASG SSP Backup CoCoD DiLoCo Gossip LocalSGD SparseLoCo Stale "
-                     "MajorityVote OneBitAdam OneBitDiLoCo",
+                     "MajorityVote OneBitAdam OneBitDiLoCo LeanDiLoCo",
 }
 
 __all__ = [
@@ -117,7 +118,7 @@ __all__ = [
     "DDPState", "FSDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "LAMB", "LARS", "SharedRun",
     "LASG", "FastSGD", "SparseLoCo", "average_parameters", "protect_workers", "Int1",
-    "OneBitDiLoCo",
+    "OneBitDiLoCo", "LeanDiLoCo",
     "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
 ]
 

@@ -26,6 +26,7 @@ from mpitrain.synchronizers.diloco import DiLoCo
 from mpitrain.synchronizers.easgd import EASGD
 from mpitrain.synchronizers.gossip import Gossip
 from mpitrain.synchronizers.lasg import LASG
+from mpitrain.synchronizers.lean_diloco import LeanDiLoCo
 from mpitrain.synchronizers.local_sgd import LocalSGD
 from mpitrain.synchronizers.majority_vote import MajorityVote
 from mpitrain.synchronizers.one_bit_adam import OneBitAdam
@@ -40,11 +41,11 @@ from mpitrain.synchronizers.transports.bsp import BSP
 TABLE = {"bsp": None, "server": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "cocod": CoCoD,
          "easgd": EASGD, "gossip": Gossip, "stale": Stale, "ssp": SSP, "backup": Backup, "asp": ASP,
          "lasg": LASG, "sparse_loco": SparseLoCo, "one_bit_diloco": OneBitDiLoCo,
-         "majority_vote": MajorityVote, "one_bit_adam": OneBitAdam}
+         "majority_vote": MajorityVote, "one_bit_adam": OneBitAdam, "lean_diloco": LeanDiLoCo}
 
 __all__ = ["ASP", "BSP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", "Gossip",
-           "LocalSGD", "MajorityVote", "OneBitAdam", "OneBitDiLoCo", "SparseLoCo", "Stale", "made",
-           "traits_of"]
+           "LeanDiLoCo", "LocalSGD", "MajorityVote", "OneBitAdam", "OneBitDiLoCo", "SparseLoCo",
+           "Stale", "made", "traits_of"]
 
 __getattr__ = partial(_compat.moved_module, __name__)
 

@@ -11,7 +11,7 @@ from mpitrain.errors import UsageError
 from mpitrain.synchronizers.rounds import JobGroup
 
 if TYPE_CHECKING:
-    from mpitrain.synchronizers import DiLoCo, LocalSGD, OneBitDiLoCo, SparseLoCo
+    from mpitrain.synchronizers import DiLoCo, LeanDiLoCo, LocalSGD, OneBitDiLoCo, SparseLoCo
     from mpitrain.utils.protocols import Comm
 
 BETWEEN_JOBS = "between", "every", "lr", "momentum", "nesterov"  # the options of a SharedRun
@@ -64,7 +64,7 @@ def dense_optimizer(options: object, optimizer: torch.optim.Optimizer) -> None:
         )
 
 
-def single_replica(options: LocalSGD | SparseLoCo | OneBitDiLoCo, comm: Comm) -> bool:
+def single_replica(options: LocalSGD | SparseLoCo | OneBitDiLoCo | LeanDiLoCo, comm: Comm) -> bool:
     return comm.size == 1 or options.between == "nodes" and comm.node_count == 1
 
 
