@@ -65,8 +65,9 @@ class Joining:
         if not self._norms:  # during local steps, finished ranks would not follow them
             self._rounds.before_join()
         if self._rounds.local and gradients.attached:
-            raise UsageError("opt.join() with between='nodes': ranks of a node need each other in "
-                             "every backward; leave out `between`, or give all ranks the same "
+            raise UsageError("opt.join() with between='nodes', as lean_diloco has by default on "
+                             "several nodes: ranks of a node need each other in every backward; "
+                             "give the synchronizer between='ranks', or all ranks the same "
                              "number of batches")
         if not gradients.attached:
             yield from self._apart(actions)

@@ -24,14 +24,14 @@ class LeanDiLoCo:
 
     every: int = 4
     overlap: bool = False
-    between: str = "ranks"
+    between: str = "auto"
     adjust_optimizer: bool = True
     default_compressor: ClassVar[Int1] = Int1()
     state_kinds: ClassVar[tuple[str, ...]] = OUTER.state_kinds
 
     def __post_init__(self) -> None:
         checks.steps(self, every=1)
-        check_choice("between", self.between, ("ranks", "nodes"))
+        check_choice("between", self.between, ("auto", "ranks", "nodes"))
         for name in "overlap", "adjust_optimizer":
             if not isinstance(getattr(self, name), bool):
                 raise checks.option_error(self, name, "give True or False")

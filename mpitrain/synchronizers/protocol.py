@@ -1,6 +1,7 @@
 """The interfaces of transports and synchronizers."""
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor
@@ -68,9 +69,12 @@ class SynchronizerTraits(Traits):
     supports_hierarchy = Trait(True, derive=lambda traits: traits.waits_for_all_ranks)
     same_order = Trait(True, released="waits")  # of collectives on all ranks, as gloo requires
     # With "nodes" or a SharedRun, backward averages gradients within each node or job.
+    # A dataclass may have "auto" in this field, which `resolve_between` replaces.
     between = Trait[str | JobGroup]("ranks")
     # Under FSDP2, the ranks of each shard may run it without regard to the other shards.
-    supports_shards = Trait(True, derive=lambda own: own.same_order and own.between == "ranks")
+    supports_shards = Trait(
+        True, derive=lambda traits: traits.same_order and traits.between in ("ranks", "auto")
+    )
     # All phases of an exchange are to run during one step; see `Pipeline.continue_in_background`.
     background_exchange = Trait(False)
     start = Trait(0)  # initial steps that average gradients
@@ -86,3 +90,13 @@ class SynchronizerTraits(Traits):
 def traits_of(synchronizer: Synchronizer | None) -> SynchronizerTraits:
     """Return the traits of `synchronizer`. None, which stands for "bsp", has the defaults."""
     return SynchronizerTraits(synchronizer)
+
+
+def resolve_between(synchronizer: Any, size: int, node_count: int) -> Any:
+    """Return `synchronizer` with "nodes" or "ranks" in place of between="auto".
+
+    A node is a replica if the `size` ranks are on several nodes, and some of them share one.
+    """
+    if traits_of(synchronizer).between != "auto":
+        return synchronizer
+    return replace(synchronizer, between="nodes" if 1 < node_count < size else "ranks")

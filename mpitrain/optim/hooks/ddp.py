@@ -120,8 +120,8 @@ def register_synchronizer(
             any model. In an FSDP2 pipeline, this rank's stage module, or a list of them.
         optimizer: Its torch optimizer. Step hooks are added; keep using it as before. With a list,
             such as of Muon and AdamW, a step is complete when each of them has stepped.
-        synchronizer: "one_bit_diloco", "local_sgd", "diloco", "sparse_loco", "cocod", "easgd",
-            "gossip" or "bsp", or an object such as `LocalSGD(every=16)`.
+        synchronizer: "lean_diloco", "one_bit_diloco", "local_sgd", "diloco", "sparse_loco",
+            "cocod", "easgd", "gossip" or "bsp", or an object such as `LeanDiLoCo(every=8)`.
         compressor: Compresses what is sent; see `register_compression`.
         scaler: The GradScaler, if there is one. All ranks then skip a step together, which costs
             one all-reduce of 4 bytes per step.
@@ -138,7 +138,7 @@ def register_synchronizer(
 
     Example:
         ```python
-        state = mt.register_synchronizer(ddp_model, optimizer, "one_bit_diloco")
+        state = mt.register_synchronizer(ddp_model, optimizer, "lean_diloco")
         ```
     """
     method = {"compressor": compressor, "synchronizer": synchronizer, "buffers": buffers}
@@ -187,6 +187,13 @@ class DDPState(RegisteredMethod):
         for index in sparse:
             _check_sparse(self._names[index], self._params[index].device, group, self._options)
         self._create_strategy(ddp.module, comm_of(group), params)
+        if sparse and self._strategy.between_nodes:
+            self._release()
+            raise UsageError(
+                "between='nodes' does not take sparse gradients under DDP, and lean_diloco has it "
+                "by default on several nodes: give the synchronizer between='ranks', or create "
+                f"the module of {self._names[sparse[0]]!r} with sparse=False"
+            )
         reducer = BucketReducer(group, self._params, sparse)
         try:
             ddp.register_comm_hook(reducer, communication_hook)
@@ -284,8 +291,6 @@ def _check_buffers(ddp: DistributedDataParallel) -> None:
 
 def _check_sparse(name: str, device: torch.device, group: Any, options: Options) -> None:
     method = options["synchronizer"]
-    if traits_of(method).between == "nodes":
-        raise UsageError("between='nodes' does not take sparse gradients under DDP: leave it out")
     # Local steps reduce no gradients, except in a warm-up.
     reduces = group.size() > 1 and (method is None or traits_of(method).start)
     if reduces and f"{device.type}:nccl" in dist.get_backend_config(group):

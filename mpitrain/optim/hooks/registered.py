@@ -570,7 +570,7 @@ def _unwrapped(optimizer: Any) -> Optimizer:
 def _replaces_step(method: object) -> UsageError:
     return UsageError(
         f"synchronizer={method!r} replaces optimizer.step(): remove DDP or FSDP2 and use "
-        "mt.DistributedOptimizer, or choose 'one_bit_diloco', 'local_sgd', 'diloco', "
+        "mt.DistributedOptimizer, or choose 'lean_diloco', 'local_sgd', 'diloco', "
         "'sparse_loco', 'cocod', 'easgd' or 'gossip'"
     )
 

@@ -41,7 +41,7 @@ from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.local_steps.replica import check_averageable
-from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.synchronizers.protocol import resolve_between, traits_of
 from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
 from mpitrain.synchronizers.transports.bsp import BSP
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
@@ -81,7 +81,10 @@ class Strategy:
         dtensors: Named | None = None,
         meter: Meter | None = None,
     ) -> None:
-        compressor, synchronizer = options["compressor"], options["synchronizer"]
+        # Under FSDP2, `comm` has one rank of each replica of the mesh.
+        node_count = comm.node_count if _may_split_by_node(comm) and not dtensors else 1
+        synchronizer = resolve_between(options["synchronizer"], comm.size, node_count)
+        compressor, options = options["compressor"], {**options, "synchronizer": synchronizer}
         self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
         self._options, self._sync, dtensors = options, sync, dtensors or {}
         shardings = dict(zip(dtensors, sharding_ids(dtensors.values()), strict=True))
@@ -534,13 +537,17 @@ class Strategy:
         self.checks.given, self.state.expected = old.checks.given, old.state.expected
 
 
+def _may_split_by_node(comm: Comm) -> bool:
+    is_reproducible = getattr(comm, "reproducible", False)  # results must not depend on the nodes
+    return getattr(comm, "can_split", True) and not is_reproducible
+
+
 def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
     """Say whether the ranks of a node should average exactly before they compress."""
     return (
         1 < comm.node_count < comm.size
+        and _may_split_by_node(comm)
         and options["schedule"] not in DEFERRED  # ranks need not advance the phases after step()
-        and not getattr(comm, "reproducible", False)  # results must not depend on the nodes
-        and getattr(comm, "can_split", True)
         and traits_of(options["synchronizer"]).supports_hierarchy
     )
 
