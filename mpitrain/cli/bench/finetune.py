@@ -1,6 +1,6 @@
 """`mpitrain bench finetune`: the time that a fine-tune takes to reach a held-out loss.
 
-This module has the options and the report. `finetune_loop` trains.
+This module has the options and the report. `finetune_loop` trains, or `finetune_trainer`.
 """
 
 import json
@@ -18,11 +18,16 @@ from mpitrain.errors import UsageError
 
 if TYPE_CHECKING:
     from mpitrain.cli.bench.finetune_loop import LoopResult
+    from mpitrain.cli.bench.finetune_trainer import TrainerResult
+    from mpitrain.utils.protocols import Comm
 
 CONTENDERS = "hook:power_sgd(rank=16,warmup=0),gloo:power_sgd(rank=16),gloo:fp16,gloo:dense"
 TORCH_METHODS = "dense", "fp16", "power_sgd", "local_sgd"
 COLUMNS = "{:>11} {:>5} {:>8} {:>7} {:>7} {:>13} {:>9} {:>12}  {}"
 HEADER = "target", "steps", "seconds", "loss", "step s", "quartiles", "sent MB", "interface MB"
+TRAINER_COLUMNS = "{:>8} {:>11} {:>7} {:>9} {:>12} {:>8}  {}"
+TRAINER_HEADER = "seconds", "loss before", "after", "sent MB", "interface MB", "peak MB"
+LOOP_OPTIONS = "target", "pad", "eval_from", "interleave"  # which --trainer does not take
 
 
 def check(argv: list[str]) -> Namespace:
@@ -59,10 +64,39 @@ def check(argv: list[str]) -> Namespace:
         action="store_true",
         help="take turns between evaluations, which cancels drift but keeps all models in memory",
     )
+    parser.add_argument(
+        "--trainer",
+        action="store_true",
+        help="time whole runs of Transformers' Trainer, with evaluations and a save into the "
+        "working directory; the rate warms up for a tenth of --steps and then decays; none is "
+        "for -n 1; each contender appends a line to --json",
+    )
     options = parser.parse(argv)
     _check_values(options)
     options.contenders = _parse_contenders(options.contenders)
+    if options.trainer:
+        _check_trainer(options, parser)
     return options
+
+
+def _check_trainer(options: Namespace, parser: BenchParser) -> None:
+    from mpitrain.cli.bench.memory import RESET_PEAK
+
+    for name in LOOP_OPTIONS:
+        if getattr(options, name) != parser.get_default(name):
+            raise UsageError(f"--{name.replace('_', '-')} has no effect with --trainer: remove it")
+    if options.steps % options.eval_every:
+        raise UsageError(
+            f"--eval-every={options.eval_every} would leave out the last step: give a divisor of "
+            f"--steps={options.steps}"
+        )
+    for contender in options.contenders:
+        if contender.startswith(("optimizer:", "gloo:local_sgd")):
+            raise UsageError(f"contender {contender!r}: with --trainer, write hook:METHOD")
+    if not RESET_PEAK.exists():
+        raise UsageError(f"there is no {RESET_PEAK}: --trainer needs Linux")
+    if find_spec("accelerate") is None:
+        raise UsageError("--trainer needs Accelerate: pip install 'mpitrain[transformers]'")
 
 
 def _check_values(options: Namespace) -> None:
@@ -110,13 +144,45 @@ def main(argv: list[str]) -> int:
     import torch.distributed as dist
 
     import mpitrain
-    from mpitrain.cli.bench.finetune_loop import FineTune
     from mpitrain.cli.bench.provenance import provenance
 
     comm = mpitrain.init()
+    measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
+    if options.trainer:
+        _time_trainer(options, comm, measured)
+    else:
+        _time_loop(options, comm, measured)
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    mpitrain.shutdown()
+    return 0
+
+
+def _time_trainer(options: Namespace, comm: "Comm", measured: dict[str, str]) -> None:
+    from mpitrain.cli.bench import finetune_trainer
+
+    if any((contender == "none") != (comm.size == 1) for contender in options.contenders):
+        raise UsageError("with --trainer, give -n 1 for none, and more ranks for other contenders")
+    if comm.rank == 0:
+        print(f"{measured['when']}: {measured['how']}\non {measured['where']}")
+        print(TRAINER_COLUMNS.format(*TRAINER_HEADER, "contender"), flush=True)
+    for contender in options.contenders:
+        result = finetune_trainer.run(contender, options, comm)
+        if comm.rank == 0:
+            print(format_trainer_row(result), flush=True)
+            if options.json:
+                report = {"measured": measured, "options": vars(options), **result._asdict()}
+                with Path(options.json).open("a") as file:
+                    print(json.dumps(report), file=file)
+
+
+def _time_loop(options: Namespace, comm: "Comm", measured: dict[str, str]) -> None:
+    import torch.distributed as dist
+
+    from mpitrain.cli.bench.finetune_loop import FineTune
+
     if comm.size < 2:
         raise UsageError("a fine-tune on one rank has no communication to time: give -n 2")
-    measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
     dist.init_process_group("mpitrain")
     finetune = FineTune(options, comm)
     report = {"measured": measured, "options": vars(options), "first_loss": finetune.first_loss}
@@ -131,9 +197,6 @@ def main(argv: list[str]) -> int:
             print(format_row(result), flush=True)
             if options.json:
                 Path(options.json).write_text(json.dumps({**report, "rows": rows}) + "\n")
-    dist.destroy_process_group()
-    mpitrain.shutdown()
-    return 0
 
 
 def format_row(result: "LoopResult") -> str:
@@ -146,6 +209,21 @@ def format_row(result: "LoopResult") -> str:
         f"{last['loss']:.4f}",
         f"{median(result.step_seconds):.2f}",
         "{:.2f} {:.2f}".format(*quartiles(result.step_seconds)),
-        *("-" if n is None else f"{n / 1e6:.1f}" for n in (result.sent, result.interface)),
+        *map(_megabytes, (result.sent, result.interface)),
         result.contender,
     )
+
+
+def format_trainer_row(result: "TrainerResult") -> str:
+    """Return the line of the report for one run of Trainer."""
+    return TRAINER_COLUMNS.format(
+        f"{result.seconds:.1f}",
+        f"{result.losses[0]:.4f}",
+        f"{result.losses[max(result.losses)]:.4f}",
+        *map(_megabytes, (result.sent, result.interface, result.peak)),
+        result.contender,
+    )
+
+
+def _megabytes(nbytes: int | None) -> str:
+    return "-" if nbytes is None else f"{nbytes / 1e6:.1f}"

@@ -3,7 +3,7 @@
 They start from the same weights, and get the same batches, dropout masks, optimizer and clipping.
 The clock runs from the first forward. It stops for an evaluation once all ranks have synchronized.
 That would cut a round of local steps short, so those methods are evaluated only where one ends.
-`OneBitDiLoCo(overlap=True)` is always within a round, so each rank evaluates its own replica.
+A recipe with `overlap=True` is always within a round, so each rank evaluates its own replica.
 """
 
 import copy
@@ -53,7 +53,7 @@ class FineTune:
 
     def __init__(self, options: Namespace, comm: Comm) -> None:
         self._options, self._comm = options, comm
-        self._model, tokens = _load(options)
+        self._model, tokens = load(options)
         batches, held_out = split_tokens(tokens, options, comm.size)
         self._batches, self._held_out = batches[:, comm.rank], held_out[comm.rank :: comm.size]
         self._gloo = dist.new_group(backend="gloo")
@@ -80,7 +80,7 @@ class FineTune:
         kind, _, method = contender.partition(":")
         chosen = method_spec.options(method or method_spec.DENSE)
         rounds = chosen.get("synchronizer")
-        streams = isinstance(rounds, mpitrain.OneBitDiLoCo) and rounds.overlap
+        streams = isinstance(rounds, mpitrain.OneBitDiLoCo | mpitrain.LeanDiLoCo) and rounds.overlap
         period = 1 if streams else getattr(rounds, "every", 1)
         forward, optimizer, state = self._distribute(model, kind, chosen)
         torch.manual_seed(options.seed * self._comm.size + self._comm.rank)
@@ -142,7 +142,7 @@ class FineTune:
         if kind == "gloo" and "synchronizer" in chosen:
             state = _PostLocalSGD(ddp, optimizer, chosen["synchronizer"])
         elif kind == "gloo":
-            _register_torch_hook(ddp, group, chosen.get("compressor"))
+            register_torch_hook(ddp, group, chosen.get("compressor"))
         elif "synchronizer" in chosen:
             state = mpitrain.register_synchronizer(ddp, optimizer, **chosen)
         elif chosen:
@@ -162,7 +162,7 @@ def _loss(model: torch.nn.Module, batch: Tensor) -> Tensor:
     return model(input_ids=batch, labels=batch, use_cache=False).loss
 
 
-def _register_torch_hook(ddp: DistributedDataParallel, group: Any, compressor: object) -> None:
+def register_torch_hook(ddp: DistributedDataParallel, group: Any, compressor: object) -> None:
     """Register the hook of torch that corresponds to one of our compressors."""
     if isinstance(compressor, PowerSGD):
         # With error feedback and warm start, torch requires at least two uncompressed steps.
@@ -205,7 +205,7 @@ class _PostLocalSGD:
             self._local_steps = 0
 
 
-def _load(options: Namespace) -> tuple[torch.nn.Module, Tensor]:
+def load(options: Namespace) -> tuple[torch.nn.Module, Tensor]:
     """Return the pretrained model in float32, and the tokens of the text."""
     import transformers
 

@@ -25,11 +25,14 @@ from mpitrain.errors import UsageError
         ("--lr=nan", "--lr=nan"),
         ("--data=missing.txt", "no such file"),
         ("--json=missing/results.json", "a folder that exists"),
+        ("--trainer --pad=1", "--pad has no effect"),
+        ("--trainer --eval-every=5", "give a divisor of --steps=24"),
+        ("--trainer --contenders=optimizer:int8", "write hook:METHOD"),
     ],
 )
 def test_a_wrong_option_is_named(option, message):
     with pytest.raises(UsageError, match=re.escape(message)):
-        finetune.check(["finetune", option])
+        finetune.check(["finetune", *option.split()])
 
 
 def test_no_token_is_used_twice_and_the_seed_changes_only_the_training_order():
