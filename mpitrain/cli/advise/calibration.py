@@ -35,7 +35,10 @@ WARMUP, ROUNDS = 2, 5
 HERE = "here"
 REFERENCE = "bf16"  # a speed given to --encode is this compressor's
 # Other synchronizers scale with the copy speed.
-PERIODIC = ("local_sgd", "diloco", "one_bit_diloco", "sparse_loco", "cocod", "easgd", "gossip")
+PERIODIC = (
+    *("local_sgd", "diloco", "lean_diloco", "one_bit_diloco"),
+    *("sparse_loco", "cocod", "easgd", "gossip"),
+)
 
 
 class Speeds(NamedTuple):

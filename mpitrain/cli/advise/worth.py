@@ -7,6 +7,7 @@ those of a compressor and a synchronizer add up. Of the options, only `every` an
 from mpitrain.cli.common import method_spec
 from mpitrain.cli.perfmodel.message_cost import is_hierarchical
 from mpitrain.cli.perfmodel.network import Cluster
+from mpitrain.cli.perfmodel.step_model import on_cluster
 from mpitrain.synchronizers import traits_of
 
 # On 4 ranks, from docs/figures/methods.csv. The others are within the noise of dense training.
@@ -34,7 +35,11 @@ MEASURED = {
     "asp": 1.4,
 }
 # The mean of that task and those in docs/figures/worth.csv; `overlap` loses a tenth of it.
-MEASURED["one_bit_diloco"], OVERLAPPED = 3.0, 2.7
+MEASURED["one_bit_diloco"] = 3.0
+OVERLAPPED = {"one_bit_diloco": 2.7}
+# Assumed equal to one_bit_diloco's, whose round it shares.
+MEASURED["lean_diloco"] = MEASURED["one_bit_diloco"]
+OVERLAPPED["lean_diloco"] = OVERLAPPED["one_bit_diloco"]
 ROUND_EXPONENT = 0.8  # the waste grows with this power of `every`
 
 
@@ -44,14 +49,14 @@ def estimate(method: str, cluster: Cluster) -> float:
     synchronizer, total = options.get("synchronizer"), 0.0
     for name in method_spec.part_names(method):
         option, cls = method_spec.lookup(name)
-        overlaps = name == "one_bit_diloco" and options[option].overlap
-        waste = (4 / (OVERLAPPED if overlaps else MEASURED.get(name, 4)) - 1) / 3
+        overlaps = name in OVERLAPPED and options[option].overlap
+        waste = (4 / (OVERLAPPED[name] if overlaps else MEASURED.get(name, 4)) - 1) / 3
         if hasattr(cls, "every"):
             waste *= (options[option].every / cls.every) ** ROUND_EXPONENT
         total += waste
     if synchronizer is None:
         by_node = is_hierarchical(options, cluster)
     else:
-        by_node = traits_of(synchronizer).between == "nodes"
+        by_node = traits_of(on_cluster(synchronizer, cluster)).between == "nodes"
     replicas = cluster.size / cluster.per_node if by_node else cluster.size
     return cluster.size / (1 + min(total, 1) * (replicas - 1))

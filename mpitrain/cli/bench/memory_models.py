@@ -70,7 +70,7 @@ MODELS = {
     "linear": Workload(
         linear_layers, mean_square, torch.optim.AdamW, {"layers": 30, "width": 1000, "steps": 6}
     ),
-    "llama": Workload(  # 33.7 M parameters, and two rounds of `one_bit_diloco`
+    "llama": Workload(  # 33.7 M parameters, and two rounds of `lean_diloco`
         llama,
         cross_entropy,
         partial(torch.optim.AdamW, fused=True),

@@ -58,7 +58,8 @@ def with_optimizer(method: str, optimizer: str | None) -> str:
         )
     names = method_spec.part_names(method)
     (given,) = method_spec.part_names(optimizer)
-    if "one_bit_diloco" in names and given not in ("adamw", "sgd"):  # it cannot convert others
+    converts_settings = "lean_diloco" in names or "one_bit_diloco" in names
+    if converts_settings and given not in ("adamw", "sgd"):  # it cannot convert others
         return method
     has_own = set(names) & set(optimizers.TABLE) or optimizers.needed_by(names) not in (None, given)
     return method if has_own else f"{method}+{optimizer}"

@@ -26,7 +26,7 @@ from mpitrain.synchronizers import ASP, SSP, Backup, Gossip, MajorityVote, OneBi
 from mpitrain.synchronizers.decentralized import topology
 from mpitrain.synchronizers.local_steps.averaging import period_from_timing
 from mpitrain.synchronizers.local_steps.replica import PART_BYTES
-from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.synchronizers.protocol import resolve_between, traits_of
 
 ROUNDS = 4  # synchronization rounds until the step time is steady
 RANDOM_EXCHANGES = 4  # sampled for gossip with random peers
@@ -81,6 +81,7 @@ def method_step(
 ) -> Step:
     """Predict a step with the compressor and the synchronizer in `options`."""
     if options.get("synchronizer") is not None:
+        options = {**options, "synchronizer": on_cluster(options["synchronizer"], cluster)}
         return _local_step(profile, options, cluster, speed)
     exchange = method_exchange(options, profile.nbytes // 4, cluster)
     if exchange is None:
@@ -90,6 +91,11 @@ def method_step(
     encoded = exchange.volume * _encoded_bytes(profile, exchange)
     sent = encoded + exchange.node_volume * profile.nbytes
     return Step(seconds, sent, encoded * exchange.senders)
+
+
+def on_cluster(synchronizer: Any, cluster: Cluster) -> Any:
+    """Return `synchronizer` with the replicas that it would choose on `cluster`."""
+    return resolve_between(synchronizer, cluster.size, ceil(cluster.size / cluster.per_node))
 
 
 def with_straggler(

@@ -127,6 +127,7 @@ def test_packing_beside_the_layers_delays_them_only_where_it_takes_longer():
         "scale_com",
         "fast_sgd",
         "sparse_loco(every=2)",
+        "lean_diloco",
         "one_bit_diloco",
         "power_sgd(warmup=0)",
         "local_sgd(every=2)",
@@ -276,6 +277,24 @@ def test_a_method_that_loses_to_one_node_is_not_recommended(method, per_node, ad
     words = ["advise", "--ddp", "--links=0.3 Gbit/s, 50 us", f"--methods={method}"]
     assert main([*words, f"--ranks={4 * per_node}", f"--per-node={per_node}"]) == 0
     assert advice in capsys.readouterr().out.splitlines()[-1]
+
+
+@pytest.mark.parametrize("methods", [[], ["--methods=all"]])
+def test_lean_diloco_is_the_only_synchronizer_that_is_recommended(methods, capsys, monkeypatch):
+    monkeypatch.setitem(constants.METHODS, "one_bit_diloco", constants.Method(1.0, "at no cost"))
+    words = ["advise", "--ddp", "--profile=six", "--ranks=4", "--links=1 Gbit/s, 50 us"]
+    assert main([*words, *methods]) == 0
+    assert "lean" in capsys.readouterr().out.splitlines()[-1].lower()
+
+
+@pytest.mark.parametrize("per_node, between", [(1, "ranks"), (4, "nodes"), (12, "ranks")])
+def test_lean_diloco_is_predicted_with_the_replicas_that_it_chooses(per_node, between):
+    names = "lean_diloco", "lean_diloco(between='ranks')", "lean_diloco(between='nodes')"
+    methods = {name: method_spec.options(name) for name in names}
+    cluster = network.make_cluster(far().machine, 12, per_node)
+    default, by_rank, by_node = (row[1:] for row in predict_rows(ONE, methods, cluster)[-3:])
+    assert default == (by_node if between == "nodes" else by_rank)
+    assert per_node == 1 or by_rank != by_node
 
 
 def test_every_method_is_known():
