@@ -74,7 +74,7 @@ def parse_options(argv: list[str] | None) -> argparse.Namespace:
     add("--encoding", default="", help="of files that are not UTF-8, such as cp1252")
     add("--out", default="runs/finetune", help="for checkpoints and the model (%(default)s)")
     add("--compressor", help="such as int8")
-    add("--synchronizer", help="such as one_bit_diloco or 'one_bit_diloco(overlap=True)'")
+    add("--synchronizer", help="such as lean_diloco or 'lean_diloco(overlap=True)'")
     add("--shard", type=int, default=1, help="ranks that share one replica, with FSDP2 (1)")
     add("--steps", type=int, default=100, help="optimizer steps (%(default)s)")
     add("--batch", type=int, default=4, help="blocks per rank and backward pass (%(default)s)")

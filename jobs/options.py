@@ -70,7 +70,7 @@ def parser():
         "priority, dear; at_end may be faster where ranks fill all cores (%(default)s)")
     add("--bucket-bytes", type=bytes_or_auto, default="auto", metavar="N",
         help="size of a gradient bucket (%(default)s)")
-    add("--method", default="dense", help="compressor and synchronizer: int8, local_sgd(every=8) "
+    add("--method", default="dense", help="compressor and synchronizer: int8, lean_diloco "
         "and others, joined by +; see mpitrain compare (%(default)s)")
     add("--trace", default="", metavar="DIR", help="write a trace to this directory; see mpitrain "
         "trace and mpitrain report")

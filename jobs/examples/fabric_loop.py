@@ -1,4 +1,4 @@
-"""Train with one-bit DiLoCo in a Lightning Fabric loop.
+"""Train with lean DiLoCo in a Lightning Fabric loop.
 
     mpitrain launch -n 2 jobs/examples/fabric_loop.py
 
@@ -18,7 +18,7 @@ nodes = comm.size // comm.local_size
 fabric = Fabric(accelerator=device.type, strategy="ddp", devices=comm.local_size, num_nodes=nodes)
 fabric.launch()
 model, optimizer = fabric.setup(net, make_optimizer())
-method = mt.register_synchronizer(model, optimizer, "one_bit_diloco")
+method = mt.register_synchronizer(model, optimizer, "lean_diloco")
 for x, y in batches("runs/fabric", optimizer, method):
     optimizer.zero_grad()
     fabric.backward(loss_of(model(x), y))

@@ -1,4 +1,4 @@
-"""Train sharded replicas (HSDP) with one-bit DiLoCo, and save with torch.distributed.checkpoint.
+"""Train sharded replicas (HSDP) with lean DiLoCo, and save with torch.distributed.checkpoint.
 
     mpitrain launch -n 4 jobs/examples/hsdp_dcp.py
 
@@ -24,7 +24,7 @@ device = choose_device()
 dist.init_process_group("nccl" if device.type == "cuda" else "mpitrain")
 shard(net, device)
 optimizer = make_optimizer()
-method = mt.register_synchronizer(net, optimizer, "one_bit_diloco")
+method = mt.register_synchronizer(net, optimizer, "lean_diloco")
 
 
 class TrainingState:

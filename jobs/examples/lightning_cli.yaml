@@ -8,5 +8,5 @@ trainer:
     init_args:
       resume: true
       synchronizer:
-        class_path: mpitrain.OneBitDiLoCo
+        class_path: mpitrain.LeanDiLoCo
         init_args: {overlap: true}

@@ -1,4 +1,4 @@
-"""Train sharded replicas (HSDP) with Lightning and one-bit DiLoCo, on one node or several.
+"""Train sharded replicas (HSDP) with Lightning and lean DiLoCo, on one node or several.
 
     mpitrain launch -n 4 jobs/examples/lightning_hsdp.py
 
@@ -43,7 +43,7 @@ class HSDPStrategy(ModelParallelStrategy):
             if self.method:
                 self.method.close()  # of an earlier `fit`
             module = trainer.lightning_module
-            self.method = mt.register_synchronizer(module, self.optimizers, "one_bit_diloco")
+            self.method = mt.register_synchronizer(module, self.optimizers, "lean_diloco")
 
     def on_validation_start(self) -> None:
         if self.method:

@@ -1,4 +1,4 @@
-"""Train a DDP model with one-bit DiLoCo and two optimizers, Muon and AdamW.
+"""Train a DDP model with lean DiLoCo and two optimizers, Muon and AdamW.
 
     mpitrain launch -n 2 jobs/examples/muon_diloco.py
 
@@ -20,7 +20,7 @@ optimizers = [
     torch.optim.Muon([p for p in net.parameters() if p.dim() == 2], lr=0.02),
     torch.optim.AdamW([p for p in net.parameters() if p.dim() != 2]),
 ]
-method = mt.register_synchronizer(model, optimizers, "one_bit_diloco")
+method = mt.register_synchronizer(model, optimizers, "lean_diloco")
 for x, y in batches("runs/muon", optimizers, method):
     model.zero_grad()
     loss_of(model(x), y).backward()

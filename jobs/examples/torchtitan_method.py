@@ -1,7 +1,7 @@
 """Run torchtitan with local steps or compression between its replicas, and stop it by signal.
 
     pip install torch==2.16.0 torchtitan==0.4.0 "tokenizers<1"
-    mpitrain launch -n 4 jobs/examples/torchtitan_method.py --synchronizer one_bit_diloco \
+    mpitrain launch -n 4 jobs/examples/torchtitan_method.py --synchronizer lean_diloco \
         --module my_recipes --config two_replicas
 
 It replaces `-m torchtitan.train` and takes the same options, so it needs GPUs and a recipe. That

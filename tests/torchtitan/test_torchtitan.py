@@ -20,7 +20,7 @@ PYTHON = ROOT / ".venv-torchtitan" / "bin" / "python"
 EXAMPLE = str(ROOT / "jobs" / "examples" / "torchtitan_method.py")
 STEPS = list(range(1, 8))
 PLAIN = ["torchtitan.train"]
-ONE_BIT = [EXAMPLE, "--synchronizer", "one_bit_diloco"]
+LEAN = [EXAMPLE, "--synchronizer", "lean_diloco"]
 TOP_K = [EXAMPLE, "--compressor", "top_k"]
 STOPPED = 76  # the exit code
 
@@ -44,7 +44,7 @@ PIPELINE = {
 ACCUMULATION = {"training.num_tokens_per_train_step": 64}
 CASES = {
     "replicas": Case("llama", TOP_K, {}, ACCUMULATION, ranks=2, has_microbatches=True),
-    "experts": Case("deepseek", ONE_BIT, EXPERTS, {"checkpointer.async_mode": "async"}),
+    "experts": Case("deepseek", LEAN, EXPERTS, {"checkpointer.async_mode": "async"}),
     "tensor": Case("deepseek", TOP_K, EXPERTS | {"tensor_parallel_degree": 2}, {}),
     "pipeline": Case(
         "llama", [*TOP_K, "--synchronizer", "diloco"], PIPELINE, {}, stages=2, has_microbatches=True
@@ -184,11 +184,11 @@ def test_local_steps_start_from_the_weights_of_a_plain_checkpoint(tmp_path):
         "checkpointer.exclude_from_loading": ["method_0"],
     }
     loads = {
-        f"{name}{seed}": (ONE_BIT, settings | {"debug.seed": seed})
+        f"{name}{seed}": (LEAN, settings | {"debug.seed": seed})
         for name, settings in {"model": model, "whole": whole}.items()
         for seed in (1, 2)
     }
-    case = Case("llama", ONE_BIT, {}, {}, ranks=2)
+    case = Case("llama", LEAN, {}, {}, ranks=2)
 
     runs = launch(case, tmp_path, 0, plain=(PLAIN, {"training.steps": 1}), **loads)
 

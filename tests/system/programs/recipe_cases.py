@@ -253,7 +253,7 @@ def custom_compressor(source):
 
 def fabric_loop(source):
     check_compressed(check_restarts(source)["method"])
-    averaging = source.replace('"one_bit_diloco"', "mt.LocalSGD(every=4)")
+    averaging = source.replace('"lean_diloco"', "mt.LocalSGD(every=4)")
     assert_close(weights(start(averaging, "dense")), plain_torch(every=4))
 
 
@@ -277,7 +277,8 @@ def hsdp_dcp(source):
 def muon_diloco(source):
     task = PROGRAMS["task"]
     check_signal(source.replace("from task import batches, loss_of, net", task), loop_saving_at)
-    uncompressed = source.replace('"one_bit_diloco"', '"one_bit_diloco", compressor={"*": None}')
+    # With fixed settings and no rounding, the rounds have a short formula.
+    uncompressed = source.replace('"lean_diloco"', '"one_bit_diloco", compressor={"*": None}')
     trained, sampler = weights(start(uncompressed, "whole")), mt.Sampler(512, 16)
     order = [list(map(int, batch)) for _ in range(2) for batch in sampler]
     tasks, center = [new_task() for _ in range(comm.size)], flat(new_task().net.parameters())
@@ -346,7 +347,7 @@ def lightning_hsdp(source):
         assert again["updates"] == updates
         assert_close(full_weights(again), full_weights(whole), rtol=0, atol=0)
 
-    source = source.replace('"one_bit_diloco"', "mt.LocalSGD(every=4)")
+    source = source.replace('"lean_diloco"', "mt.LocalSGD(every=4)")
     source = source.replace("max_epochs=2", "max_epochs=2, val_check_interval=3")
     first = start(source, "dense", crash_at=4)["trainer"].callback_metrics["val_loss"]
     start(source, "dense", crash_at=EPOCH + 2)
@@ -363,7 +364,7 @@ def lightning_hsdp(source):
 def lightning_cli(source):
     whole = check_signal(source, module_saving_at, start_configured)
     synchronizer = whole["trainer"].strategy.synchronizer
-    assert synchronizer == mt.OneBitDiLoCo(overlap=True)
+    assert synchronizer == mt.LeanDiLoCo(overlap=True)
 
 
 def lightning_hydra(source):
