@@ -3,15 +3,22 @@
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from mpitrain.comm.ranks import in_job
 from mpitrain.compressors import Int1
 from mpitrain.config import check_choice
+from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.inner.inner_settings import InnerSettings, check_known
-from mpitrain.synchronizers.local_steps.averaging import Averaging, Period
+from mpitrain.synchronizers.inner.inner_settings import InnerSettings, check_known, update_rule
+from mpitrain.synchronizers.lean.averaging import LeanAveraging
+from mpitrain.synchronizers.lean.noise import NoiseEstimate
+from mpitrain.synchronizers.lean.settings import LeanSettings
+from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
+from mpitrain.synchronizers.local_steps.replica import Replica
 from mpitrain.synchronizers.one_bit_diloco import OUTER, OneBitUpdate
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.utils.optimizer_list import check_not_zero, state_holders
+
+STATED_RULES = "adam", "adamw"
 
 
 @dataclass(frozen=True)
@@ -25,16 +32,18 @@ class LeanDiLoCo:
     every: int = 4
     overlap: bool = False
     between: str = "auto"
-    adjust_optimizer: bool = True
+    adjust_optimizer: bool | str = True
     default_compressor: ClassVar[Int1] = Int1()
     state_kinds: ClassVar[tuple[str, ...]] = OUTER.state_kinds
 
     def __post_init__(self) -> None:
         checks.steps(self, every=1)
         check_choice("between", self.between, ("auto", "ranks", "nodes"))
-        for name in "overlap", "adjust_optimizer":
-            if not isinstance(getattr(self, name), bool):
-                raise checks.option_error(self, name, "give True or False")
+        if not isinstance(self.overlap, bool):
+            raise checks.option_error(self, "overlap", "give True or False")
+        if not (isinstance(self.adjust_optimizer, bool) or self.adjust_optimizer in STATED_RULES):
+            advice = "give True, False, or for another package's optimizer 'adam' or 'adamw'"
+            raise checks.option_error(self, "adjust_optimizer", advice)
 
     @property
     def fragments(self) -> int:
@@ -49,19 +58,48 @@ class LeanDiLoCo:
         return self.overlap
 
     def check_optimizer(self, optimizer: Any) -> None:
-        if self.adjust_optimizer:
-            check_known(optimizer)
+        if self.adjust_optimizer is True:
+            check_known(optimizer, "LeanDiLoCo")
+        elif self.adjust_optimizer:
+            self._check_has_betas(optimizer)
+
+    def _check_has_betas(self, optimizer: Any) -> None:
+        check_not_zero(optimizer)
+        for member in (each for each in state_holders(optimizer) if update_rule(each) is None):
+            if not all({"lr", "betas"} <= group.keys() for group in member.param_groups):
+                raise UsageError(
+                    f"LeanDiLoCo(adjust_optimizer={self.adjust_optimizer!r}) converts lr and "
+                    f"betas, which the groups of {type(member).__name__} lack: pass "
+                    "adjust_optimizer=False, and convert its settings yourself"
+                )
 
     def rounds(self, tools: Tools) -> Rounds:
         comm = tools.comm
         if checks.single_replica(self, comm):
             return EveryStep()
-        outer = OneBitUpdate(tools, self.overlap)
-        method = Averaging(tools, Period(self.every), outer, self.fragments, self.delay)
+        noise = NoiseEstimate(tools, comm.node_count if self.between == "nodes" else comm.size)
+        settings = LeanSettings(tools, noise, self.adjust_optimizer)
+        outer = LeanUpdate(tools, self.overlap, settings)
+        method = LeanAveraging(
+            tools, self.every, outer, self.fragments, self.delay, noise, settings
+        )
         rounds = LocalRounds(tools, method)
         if self.adjust_optimizer:
-            replicas = comm.node_count if self.between == "nodes" else comm.size
-            rounds.settings = InnerSettings(
-                tools.optimizer, replicas, announces=in_job()[0] == comm.rank == 0
-            )
+            rounds.settings = InnerSettings(tools.optimizer, settings.convert, "LeanDiLoCo")
         return rounds
+
+
+class LeanUpdate(OneBitUpdate):
+    """The outer step, at the rates of `settings`."""
+
+    def __init__(self, tools: Tools, overlap: bool, settings: LeanSettings) -> None:
+        super().__init__(tools, overlap)
+        self._settings = settings
+
+    def _compute_step(self, replica: Replica) -> list[OuterStep]:
+        rates = self._settings.outer_rates()
+        steps = zip(replica.arena.slots, super()._compute_step(replica), strict=True)
+        return [
+            step._replace(lr=rates.get(slot.index, 1.0)) if slot.param.requires_grad else step
+            for slot, step in steps
+        ]

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar
 
 from mpitrain.comm.ranks import in_job
@@ -10,7 +11,13 @@ from mpitrain.config import check_choice
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.cocod import OverlapUpdate
 from mpitrain.synchronizers.diloco import DiLoCo, OuterSGD
-from mpitrain.synchronizers.inner.inner_settings import OUTER_MOMENTUM, InnerSettings, check_known
+from mpitrain.synchronizers.inner.inner_settings import (
+    OUTER_MOMENTUM,
+    InnerSettings,
+    announce,
+    check_known,
+    convert,
+)
 from mpitrain.synchronizers.local_steps.averaging import Averaging, Period
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
@@ -85,9 +92,10 @@ class OneBitDiLoCo:
         rounds = LocalRounds(tools, method)
         if self.adjust_optimizer:
             replicas = comm.node_count if self.between == "nodes" else comm.size
-            rounds.settings = InnerSettings(
-                tools.optimizer, replicas, announces=in_job()[0] == comm.rank == 0
-            )
+            conversion = partial(convert, replicas=replicas)
+            rounds.settings = InnerSettings(tools.optimizer, conversion, "OneBitDiLoCo")
+            if in_job()[0] == comm.rank == 0:
+                announce(tools.optimizer, replicas)
         return rounds
 
 

@@ -51,6 +51,8 @@ class Tools(NamedTuple):
     shardings: Sequence[int] = ()  # under FSDP2, by parameter index; see `sharding_ids`
     # Lets a node's ranks divide the state of the rounds; None if they cannot. Collective, once.
     divide_state: Callable[[], NodeDivision | None] = lambda: None
+    # Under FSDP2, adds up a CPU tensor over the ranks of this replica, in place; collective there.
+    sum_over_shards: Callable[[torch.Tensor], object] = lambda values: None
 
     @property
     def codecs(self) -> dict[int, Compressor]:

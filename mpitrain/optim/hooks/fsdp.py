@@ -86,7 +86,9 @@ class FSDPState(RegisteredMethod):
         check_copies(trained, self._options["compressor"], comm, self._shard_comm)
         meter = Meter(comm.size, comm.nodes, comm.rank)
         self._equalize_replicas(metered(comm, meter))
-        self._create_strategy(model, comm, self._shards, dtensors=self._dtensors, meter=meter)
+        self._create_strategy(
+            model, comm, self._shards, self._dtensors, meter, sum_over_shards=self._shard_comm.sum
+        )
         self._strategy.checks.warns &= self._shard_comm.rank == 0
         reducer = ShardReducer(
             units=units,

@@ -74,6 +74,11 @@ class ShardComm:
             comm.all_reduce(x, "min")
         return x
 
+    def sum(self, x: Tensor) -> Tensor:
+        for comm in self._comms:
+            comm.all_reduce(x, "sum")
+        return x
+
 
 def check_copies(params: dict[str, Any], compressor: Any, comm: Any, shards: ShardComm) -> None:
     """Raise UsageError if the method could make the copies of a shard differ. Collective."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache
 from math import nan
@@ -106,6 +106,7 @@ class RegisteredMethod:
         params: Parameters,
         dtensors: Parameters | None = None,
         meter: Meter | None = None,
+        sum_over_shards: Callable[[torch.Tensor], object] = lambda values: None,
     ) -> None:
         """Set up the method on `params`, which all ranks of `comm` hold. Collective."""
         self.comm, options, optimizer = comm, self._options, self._optimizer
@@ -135,6 +136,7 @@ class RegisteredMethod:
             others=params,
             dtensors=dtensors,
             meter=meter,
+            sum_over_shards=sum_over_shards,
         )
         cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
         replaces_step = isinstance(strategy.rounds, LocalRounds) and strategy.rounds.replaces_step

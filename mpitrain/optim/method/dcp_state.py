@@ -23,7 +23,8 @@ from mpitrain.utils.user_code import warn
 
 USE_STATEFUL = "with torch.distributed.checkpoint, save and load the result of stateful()"
 OWN_KEYS = 64  # so many are always stored: DCP refuses a missing key, as of an added rank
-WITHIN_ROUND = "age", "anchors", "orders"
+# A new state, or an older checkpoint, may lack these keys of the rounds.
+OPTIONAL_KEYS = "age", "anchors", "orders", "noise"
 StateDict = dict[str, Any]
 Template = Mapping[tuple[str, str], Tensor]  # the parameter of each (kind, key) that will be stored
 
@@ -65,8 +66,8 @@ def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
             zeros = torch.zeros_like(param, dtype=wide_dtype(param), device=device)
             kept.setdefault(kind, {})[unwrapped_name(key)] = zeros.contiguous()
     names, rounds = [*state["names"], (record,)], dict(state["rounds"])
-    if "way" in rounds:  # these keys exist only within a round
-        rounds["way"] = {k: x for k, x in rounds["way"].items() if k not in WITHIN_ROUND}
+    if "way" in rounds:
+        rounds["way"] = {k: x for k, x in rounds["way"].items() if k not in OPTIONAL_KEYS}
     return {"names": names, "owner": state["owner"], "rounds": rounds, "kept": kept}
 
 

@@ -80,6 +80,7 @@ class Strategy:
         others: Named,
         dtensors: Named | None = None,
         meter: Meter | None = None,
+        sum_over_shards: Callable[[torch.Tensor], object] = lambda values: None,
     ) -> None:
         # Under FSDP2, `comm` has one rank of each replica of the mesh.
         node_count = comm.node_count if _may_split_by_node(comm) and not dtensors else 1
@@ -91,6 +92,7 @@ class Strategy:
         self._dtensors = [dtensors[name] for name in names if dtensors]
         self.shardings = [shardings[name] for name in names if dtensors]
         self._set_hooks, self._cleanup = set_hooks, cleanup
+        self._sum_over_shards = sum_over_shards
         self._before_retire = ExitStack()  # closed before any channel is released
         self._traits = traits = traits_of(synchronizer)
         self._sends_gradients, self._own_codec = traits.sends_gradients, traits.codec
@@ -223,6 +225,7 @@ class Strategy:
                 average_model=self._average_model,
                 shardings=self.shardings,
                 divide_state=partial(self._divide_state, model),
+                sum_over_shards=self._sum_over_shards,
             )
             if jobs:
                 self.rounds = jobs._attach(tools, model, options)

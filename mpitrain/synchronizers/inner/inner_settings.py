@@ -1,10 +1,11 @@
-"""Converts an optimizer's settings for dense training into those for `OneBitDiLoCo`.
+"""Converts an optimizer's settings for dense training into those for rounds of a few steps.
 
 The outer momentum replaces most of the optimizer's own, and makes a steady update GAIN times as
 long. The converted values are in the parameter groups only while the optimizer computes an update,
 so schedulers, logs and checkpoints see the program's own.
 """
 
+from collections.abc import Callable
 from math import sqrt
 from typing import Any
 from weakref import WeakSet
@@ -28,13 +29,21 @@ logger = get_logger(__name__)
 _announced: WeakSet[Any] = WeakSet()  # optimizers
 
 
-def check_known(optimizer: Any) -> None:
+def update_rule(optimizer: Any) -> str | None:
+    """Return "sgd", "adam", "adamw" or "muon" for these optimizers of torch, and else None."""
+    rules = (SGD, "sgd"), (AdamW, "adamw"), (Adam, "adam"), (Muon, "muon")
+    return next((rule for cls, rule in rules if isinstance(optimizer, cls)), None)
+
+
+def check_known(optimizer: Any, method: str = "OneBitDiLoCo") -> None:
     check_not_zero(optimizer)  # the advice below would not help
     for member in state_holders(optimizer):
-        if not isinstance(member, (SGD, Adam, AdamW, Muon)):
+        if update_rule(member) is None:
             raise UsageError(
-                "OneBitDiLoCo converts the settings of torch's SGD, Adam, AdamW and Muon, but not "
-                f"of {type(member).__name__}. Pass mt.OneBitDiLoCo(adjust_optimizer=False), and "
+                f"{method} converts the settings of torch's SGD, Adam, AdamW and Muon, but not "
+                f"of {type(member).__name__}. For another package's AdamW, pass "
+                "mt.LeanDiLoCo(adjust_optimizer='adamw'), or 'adam' if its weight decay is added "
+                f"to the gradient. Otherwise pass mt.{method}(adjust_optimizer=False), and "
                 f"set its momentum or first beta to at most {INNER_MOMENTUM}. If it normalizes "
                 "gradients like Adam, halve its learning rate and any decoupled weight decay; "
                 f"otherwise lower the rate until a steady gradient moves it 1/{GAIN:g} as far"
@@ -42,40 +51,45 @@ def check_known(optimizer: Any) -> None:
 
 
 def convert(optimizer: Any, group: Group, replicas: int) -> Group:
-    """Return the values that replace those of one parameter group."""
-    if isinstance(optimizer, SGD):  # a steady gradient moves the weights as far as before
+    """Return the values of `OneBitDiLoCo`, which assumes that noise dominates the gradients."""
+    rule = update_rule(optimizer)
+    noise = 1.0 if rule == "sgd" else sqrt(min(replicas, MAX_REPLICAS))
+    return converted_values(rule, group, noise, inner_gain=noise)
+
+
+def converted_values(rule: str | None, group: Group, noise: float, inner_gain: float) -> Group:
+    """Return the values that replace those of one parameter group.
+
+    Adam and Muon divide by the size of one replica's gradient, which is `noise` times that of the
+    mean. Their steps must grow by that factor. The learning rate supplies `inner_gain` of it, and
+    the outer step the rest.
+    """
+    if rule == "sgd":  # a steady gradient moves the weights as far as before
         momentum = min(group["momentum"], INNER_MOMENTUM)
         factor = (1 - momentum) / (1 - group["momentum"]) / GAIN
-        return {"lr": group["lr"] * factor, "momentum": momentum}
-    # These divide by the size of one replica's gradient, whose noise exceeds that of the mean.
-    noise = sqrt(min(replicas, MAX_REPLICAS))
-    values = {"lr": group["lr"] * (noise / GAIN)}
-    if isinstance(optimizer, Muon):
+        return {"lr": group["lr"] * (factor * inner_gain), "momentum": momentum}
+    values = {"lr": group["lr"] * (inner_gain / GAIN)}
+    if rule == "muon":
         values["momentum"] = min(group["momentum"], MUON_MOMENTUM)
     else:
-        first, second = group["betas"]
+        first, *others = group["betas"]
         is_tensor = isinstance(first, torch.Tensor)
         first = first.clamp(max=INNER_MOMENTUM) if is_tensor else min(first, INNER_MOMENTUM)
-        values["betas"] = first, second
-    if isinstance(optimizer, (AdamW, Muon)) or group.get("decoupled_weight_decay"):
+        values["betas"] = first, *others
+    is_decoupled = rule in ("adamw", "muon") or group.get("decoupled_weight_decay")
+    if is_decoupled and "weight_decay" in group:
         values["weight_decay"] = group["weight_decay"] / noise  # it decays as fast as before
     return values
 
 
-class InnerSettings:
-    """Applies `convert` to `optimizer`, which may be an `OptimizerList`, until `restore`. Local."""
-
-    def __init__(self, optimizer: Any, replicas: int, announces: bool) -> None:
-        self._members, self._replicas = state_holders(optimizer), replicas
-        self._replaced: list[tuple[Group, str, Any, Any]] = []  # with the key, old and new value
-        for member in self._members:
-            if announces and member not in _announced:
-                _announced.add(member)
-                self._announce(member)
-
-    def _announce(self, member: Any) -> None:
+def announce(optimizer: Any, replicas: int) -> None:
+    """Log what `convert` changes, once for each optimizer."""
+    for member in state_holders(optimizer):
+        if member in _announced:
+            continue
+        _announced.add(member)
         factors = {"lr": 1.0, "weight_decay": 1.0}
-        values = convert(member, member.param_groups[0] | factors, self._replicas)
+        values = convert(member, member.param_groups[0] | factors, replicas)
         changes = [
             f"{value:.3g} times its {key}" if key in factors else f"{key}={value}"
             for key, value in values.items()
@@ -84,6 +98,17 @@ class InnerSettings:
             f"mpitrain: OneBitDiLoCo steps {type(member).__name__} with {', '.join(changes)}; "
             "keep the settings that you tuned for dense training"
         )
+
+
+class InnerSettings:
+    """Applies convert(member, group) to `optimizer`, or to each of a list, until `restore`. Local.
+
+    `method` is the synchronizer's name, for messages.
+    """
+
+    def __init__(self, optimizer: Any, convert: Callable[[Any, Group], Group], method: str) -> None:
+        self._members, self._convert, self._method = state_holders(optimizer), convert, method
+        self._replaced: list[tuple[Group, str, Any, Any]] = []  # with the key, old and new value
 
     def begin(self, closure: Any) -> Any:
         """Convert the settings now, or after `closure` has run; return the closure to step with."""
@@ -103,7 +128,7 @@ class InnerSettings:
         self.restore()
         for member in self._members:
             for group in member.param_groups:
-                for key, value in convert(member, group, self._replicas).items():
+                for key, value in self._convert(member, group).items():
                     self._replaced.append((group, key, group[key], value))
                     group[key] = value
 
@@ -115,12 +140,12 @@ class InnerSettings:
                 group[key] = old
             elif after_update:  # a scheduler would have computed it from the converted value
                 raise UsageError(
-                    f"{key} was set during optimizer.step(), while OneBitDiLoCo had converted it: "
-                    "set it between steps, and not in a step hook"
+                    f"{key} was set during optimizer.step(), while {self._method} had converted "
+                    "it: set it between steps, and not in a step hook"
                 )
             else:
                 warn(
-                    f"{key} was set after a step had raised, while OneBitDiLoCo had converted it: "
-                    f"if a scheduler built on that, set it again; your last value was {old}",
+                    f"{key} was set after a step had raised, while {self._method} had converted "
+                    f"it: if a scheduler built on that, set it again; your last value was {old}",
                     ResultWarning,
                 )

@@ -10,7 +10,7 @@ import contextlib
 import time
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -72,6 +72,10 @@ class LocalMethod(ABC):
 
     def needs_status(self, event: int) -> bool:
         return True
+
+    def status_terms(self, event: int) -> Sequence[float]:
+        """Return numbers for the ranks to add up in `Summary.sums`, always as many. Local."""
+        return ()
 
     def run(self, event: int, summary: Summary | None) -> None:  # noqa: B027
         """Run `event`. Collective."""
@@ -241,6 +245,7 @@ class LocalRounds(Rounds):
         timing = self._step_seconds, method.exchange_seconds
         checksums = self.checksum, *self._coverage.checksums()
         own = RankStatus(*progress, *timing, *self._loss_scale.status(), *checksums)
+        own = own._replace(terms=method.status_terms(event))
         summary = self._status.summarize(own, background is not None)
         self._loss_scale.align(summary)
         self.checksums_differ = summary.checksums_differ

@@ -31,6 +31,7 @@ class RankStatus(NamedTuple):
     checksum: float = 0.0  # of weights that should be equal
     used: float = 0.0  # see `StateCoverage.checksums`
     with_state: float = 0.0
+    terms: Sequence[float] = ()  # see `LocalMethod.status_terms`
 
 
 class Summary(NamedTuple):
@@ -50,6 +51,7 @@ class Summary(NamedTuple):
     overflow: bool = False  # on any rank
     checksums_differ: bool = False
     divided_optimizer: bool = False
+    sums: Sequence[float] = ()  # of the ranks' `terms`
 
 
 class StatusExchange:
@@ -60,7 +62,7 @@ class StatusExchange:
 
     def summarize(self, own: RankStatus, asynchronous: bool = False) -> Summary:
         """Collective. `asynchronous`: some ranks may end their loop while others still train."""
-        sums = torch.tensor([own.updated, own.loss], dtype=torch.float64, device="cpu")
+        sums = torch.tensor([own.updated, own.loss, *own.terms], dtype=torch.float64, device="cpu")
         work = self._channel.all_reduce(sums, op="sum", what="rank status")
         event, size = self.tagged(own.event), self._size
         checksums = own.checksum, own.used, own.with_state
@@ -79,6 +81,7 @@ class StatusExchange:
         weights, used, with_state = (a != b for a, b in zip(high, low, strict=True))
         flags = bool(overflow), weights, with_state and not used
         summary = Summary(own, *progress, *self.untagged(steps), *timing, *scaler, *flags)
+        summary = summary._replace(sums=sums[2:].tolist())
         if events[0] != events[1] and not (asynchronous and partly_finished(summary)):
             raise UsageError(
                 f"ranks {sorted(ranks)} are at different points of a round: all ranks must call "

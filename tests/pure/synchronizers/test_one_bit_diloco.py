@@ -167,7 +167,8 @@ def test_parameters_that_share_memory_get_one_outer_step():
 
 def test_a_rate_that_is_set_after_a_failed_step_gets_a_warning():
     optimizer = sgd(network().parameters())
-    settings = inner_settings.InnerSettings(optimizer, 2, announces=False)
+    conversion = partial(inner_settings.convert, replicas=2)
+    settings = inner_settings.InnerSettings(optimizer, conversion, "OneBitDiLoCo")
     settings.begin(None)
     optimizer.param_groups[0]["lr"] *= 0.5
     with pytest.warns(UserWarning, match="lr was set after a step had raised.*was 0.3"):

@@ -1,0 +1,1 @@
+"""The parts that `LeanDiLoCo` adds to the round of `OneBitDiLoCo`."""

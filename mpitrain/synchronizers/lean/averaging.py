@@ -1,0 +1,61 @@
+"""The rounds of `LeanDiLoCo`: those of `Averaging`, which also keep the optimizer's scale right."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from mpitrain.synchronizers.lean.noise import NoiseEstimate
+from mpitrain.synchronizers.lean.settings import LeanSettings
+from mpitrain.synchronizers.lean.shared_moments import SharedMoments
+from mpitrain.synchronizers.local_steps.averaging import Averaging, Fragment, OuterUpdate, Period
+from mpitrain.synchronizers.local_steps.rank_status import EXCHANGE, IDLE, Summary
+from mpitrain.synchronizers.rounds import Tools
+
+SHARING_STEPS = 16  # between two exchanges of the second moments' means
+
+
+class LeanAveraging(Averaging):
+    """Measures `noise` in each round, and shares the second moments of the Adams in `settings`."""
+
+    def __init__(
+        self,
+        tools: Tools,
+        every: int,
+        outer: OuterUpdate,
+        parts: int,
+        delay: int,
+        noise: NoiseEstimate,
+        settings: LeanSettings,
+    ) -> None:
+        super().__init__(tools, Period(every), outer, parts, delay)
+        self._noise, self._settings = noise, settings
+        self._shared_moments = SharedMoments(tools)
+        self._sharing_rounds = max(1, SHARING_STEPS // every)
+        self._last_send = EXCHANGE + 2 * (parts - 1)  # the event that ends a round
+
+    def status_terms(self, event: int) -> Sequence[float]:
+        if event in (self._last_send, IDLE):  # an idle rank does not know the event yet
+            return self._noise.status_terms()
+        return 0.0, 0.0  # the norms may still be on the GPU
+
+    def run(self, event: int, summary: Summary | None) -> None:
+        ends_round = event == self._last_send
+        if ends_round and (self._rounds + 1) % self._sharing_rounds == 0:
+            self._shared_moments.share(self._settings.adam_states())
+        super().run(event, summary)
+        if ends_round and summary is not None:
+            self._noise.end_round(summary.sums)
+
+    def _apply(self, fragment: Fragment) -> None:
+        super()._apply(fragment)
+        self._noise.add_exchange(fragment.drift)
+
+    def gather_state(self) -> None:
+        super().gather_state()
+        self._noise.equalize()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**super().state_dict(), "noise": self._noise.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._noise.load_state_dict(state.get("noise", {}))
