@@ -10,7 +10,6 @@ import time
 from argparse import Namespace
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
 
@@ -111,4 +110,4 @@ def _arguments(options: Namespace, folder: str) -> TrainingArguments:
 def _dataset(sequences: Tensor) -> Any:
     labels = sequences.clone()
     labels[:, 0] = -100  # never predicted; for some models Trainer would count it in the mean
-    return torch.utils.data.StackDataset(input_ids=sequences, labels=labels)
+    return [{"input_ids": x, "labels": y} for x, y in zip(sequences, labels, strict=True)]
