@@ -322,10 +322,15 @@ class ResidualBuffer:
     def release(self) -> dict[int, Tensor]:
         """Reset the buffer and return the residuals that it held, by parameter index."""
         residuals = self._loaded | {i: self._read(i, view) for i, view in self._views().items()}
-        self._layout, self._committed, self._pending = None, {}, {}
-        self.shards, self._pieces = {}, {}
+        self.clear()
         self.load_state_dict((), {})
         return residuals
+
+    def clear(self) -> None:
+        """Drop the residuals and their memory. The compressor state and `steps` remain."""
+        self._layout, self._committed, self._pending = None, {}, {}
+        self.shards, self._pieces, self._undecayed = {}, {}, {}
+        self._loaded, self.unsent, self._passes = {}, {}, 0
 
     def _reallocate(self, layout: GradientLayout) -> None:
         self._loaded |= {i: self._read(i, view, "cpu") for i, view in self._views().items()}

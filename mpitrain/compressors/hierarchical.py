@@ -191,7 +191,7 @@ def open_hierarchy(
     open_channel: Callable[..., Channel],
 ) -> Hierarchy:
     """Open the channels for `compressors`. `node_comm` has the ranks of this node. Collective."""
-    shards, cross = _shard_count(comm), cross_comm(comm)
+    shards, cross = shard_count(comm), cross_comm(comm)
     phases = range(max_phases(compressors, comm.node_count))
     return Hierarchy(
         *(cross.rank if cross else 0, comm.node_count, comm.local_rank, comm.local_size, shards),
@@ -205,12 +205,12 @@ def open_hierarchy(
 def cross_comm(comm: Comm) -> Comm | None:
     """Return the ranks with this rank's shard; None without one. The first call is collective."""
     if comm not in _cross_comms:
-        color = comm.local_rank if comm.local_rank < _shard_count(comm) else None
+        color = comm.local_rank if comm.local_rank < shard_count(comm) else None
         _cross_comms[comm] = comm.split(color, comm.node)
     return _cross_comms[comm]
 
 
-def _shard_count(comm: Comm) -> int:
+def shard_count(comm: Comm) -> int:
     return min(Counter(comm.nodes).values())
 
 

@@ -62,7 +62,7 @@ class AveragingScope:
         self._own = {}
         self._average(self._derived())
         with rng.preserved():
-            if keep_divided:
+            if keep_divided or self._method._strategy.state.stays_divided:
                 return self._method._state_for_writers()
             return self._method.full_state_dict()
 

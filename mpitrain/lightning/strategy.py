@@ -502,7 +502,8 @@ class MPITrainStrategy(DDPStrategy):
         super().load_optimizer_state_dict(checkpoint)
         if method_state is not None and self.method is not None:
             state = self.method._strategy.state
-            with state.keeping_pieces() if self.keep_divided else nullcontext():
+            stays_divided = self.keep_divided or state.stays_divided
+            with state.keeping_pieces() if stays_divided else nullcontext():
                 self.method.load_state_dict(method_state)
         elif method_state is not None and method_state["kept"]:
             rank_zero_warn(

@@ -27,7 +27,7 @@ from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, ModelTensors
-from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful, unpack
+from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful
 from mpitrain.optim.method.save_checks import note_step
 from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
@@ -569,7 +569,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _gather_pieces(self) -> None:
         if self._coordinator is not None:
-            self._coordinator.strategy.state.gather_pieces()
+            self._coordinator.strategy.state.gather_after_checkpoint()
 
     def _pin_buckets(self) -> None:
         """`Checkpoints` calls it before it stores the buckets. Collective."""
@@ -593,7 +593,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         parts, plain = self._refresh(), dict(state_dict)
         extra = plain.pop("mpitrain", None)
-        method = extra and unpack(extra["method"], warns=self.comm.rank == 0)
+        method = extra and parts.strategy.state.unpack(extra["method"], warns=self.comm.rank == 0)
         inner = method.pop("inner", None) if method else None
         if extra and "new" in extra and not plain.get("state") and inner is not None:
             plain["state"] = inner

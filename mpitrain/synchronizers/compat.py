@@ -19,7 +19,8 @@ class CustomRounds:
         self.user_options = UserOptions(tools.optimizer)
 
     def __getattr__(self, name: str) -> Any:
-        missing = name in ("resumable", "before_join") and not hasattr(self._rounds, name)
+        is_optional = name in ("resumable", "before_join", "cheap_saves")
+        missing = is_optional and not hasattr(self._rounds, name)
         return getattr(Rounds() if missing else self._rounds, name)
 
     def update(self, step: Step, closure: Closure, attributes: dict[str, Any]) -> Any:

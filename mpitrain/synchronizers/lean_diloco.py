@@ -10,6 +10,7 @@ from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.inner.inner_settings import InnerSettings, check_known, update_rule
 from mpitrain.synchronizers.lean.averaging import LeanAveraging
 from mpitrain.synchronizers.lean.noise import NoiseEstimate
+from mpitrain.synchronizers.lean.saves import LeanSaves
 from mpitrain.synchronizers.lean.settings import LeanSettings
 from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
@@ -35,6 +36,7 @@ class LeanDiLoCo:
     adjust_optimizer: bool | str = True
     default_compressor: ClassVar[Int1] = Int1()
     state_kinds: ClassVar[tuple[str, ...]] = OUTER.state_kinds
+    lean_state: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         checks.steps(self, every=1)
@@ -84,6 +86,7 @@ class LeanDiLoCo:
             tools, self.every, outer, self.fragments, self.delay, noise, settings
         )
         rounds = LocalRounds(tools, method)
+        rounds.cheap_saves = LeanSaves(tools, method, knows_optimizer=bool(self.adjust_optimizer))
         if self.adjust_optimizer:
             rounds.settings = InnerSettings(tools.optimizer, settings.convert, "LeanDiLoCo")
         return rounds

@@ -80,6 +80,8 @@ class SynchronizerTraits(Traits):
     start = Trait(0)  # initial steps that average gradients
     # The kinds of its per-parameter checkpoint state. "moves" are the residuals of the deltas.
     state_kinds = Trait[Sequence[str]](("moves",), released="keeps")
+    # A save clears the residuals of the deltas, and leaves state divided as with `keep_divided`.
+    lean_state = Trait(False)
     default_compressor = Trait[Compressor | None](None)  # if the program gives none
     codec = Trait[Compressor | None](None)  # that it applies itself; a warm-up stays dense
     # These two raise UsageError for what it cannot work with.

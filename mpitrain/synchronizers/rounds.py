@@ -8,7 +8,7 @@ ranks. Users' synchronizers depend on the member names of `Tools` and `Rounds`.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -32,6 +32,29 @@ class NamedState(Protocol):
     def load_state_dict(self, names: Sequence[str], tensors: dict[str, torch.Tensor]) -> None: ...
 
 
+class NodeGroups(NamedTuple):
+    """The communicators of a collective that crosses between nodes only once."""
+
+    node: Comm  # the ranks of this node
+    peers: Comm | None  # those with this local rank, one on each node; None if a node has none
+    shards: int  # the number of local ranks that have peers
+
+
+class CheapSaves(Protocol):
+    """Stands in for the exact means of an evaluation, of `synchronize()` and of a save."""
+
+    def evaluating(self) -> AbstractContextManager[Sequence[torch.Tensor]]:
+        """Return a context with stand-ins for `Tools.params`, whose values only the model takes."""
+
+    def average_weights(self, indices: Collection[int]) -> list[int]:
+        """Average what it can of these `Tools.params`, and return the indices. Collective."""
+
+    def equalize_state(
+        self, optimizer: torch.optim.Optimizer, key: Any, tensors: Sequence[torch.Tensor]
+    ) -> bool:
+        """Make optimizer state equal on all ranks, or return False for its mean. Collective."""
+
+
 class Tools(NamedTuple):
     """The argument of `Synchronizer.rounds`. The properties are plain names for its fields."""
 
@@ -53,6 +76,8 @@ class Tools(NamedTuple):
     divide_state: Callable[[], NodeDivision | None] = lambda: None
     # Under FSDP2, adds up a CPU tensor over the ranks of this replica, in place; collective there.
     sum_over_shards: Callable[[torch.Tensor], object] = lambda values: None
+    # None where collectives are not to be split by node. Collective.
+    node_groups: Callable[[], NodeGroups | None] = lambda: None
 
     @property
     def codecs(self) -> dict[int, Compressor]:
@@ -89,6 +114,7 @@ class Rounds:
     resumable = True  # `state` is complete without a synchronization
     drift = 0.0  # this rank's distance from the others at the last synchronization; see `Traffic`
     clerk: BackgroundThread | None = None  # communicates for this rank while it computes
+    cheap_saves: CheapSaves | None = None
 
     def begin(self) -> None:
         """Prepare for the parameter update. Local."""

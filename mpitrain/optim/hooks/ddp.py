@@ -230,7 +230,7 @@ class DDPState(RegisteredMethod):
         return self._strategy.state.keeping_pieces()
 
     def _gather_pieces(self) -> None:
-        self._strategy.state.gather_pieces()
+        self._strategy.state.gather_after_checkpoint()
 
     def _is_out_of_batches(self) -> bool:
         return torch_compat.is_out_of_batches(self._ddp())

@@ -24,7 +24,7 @@ from mpitrain.optim.hooks.fsdp_hook import ShardReducer
 from mpitrain.optim.hooks.fsdp_internals import checked_units
 from mpitrain.optim.hooks.fsdp_mesh import ShardComm, check_copies, replica_group
 from mpitrain.optim.hooks.registered import Parameters, RegisteredMethod
-from mpitrain.optim.method.dcp_state import under_own_key, unpack, unpack_shard
+from mpitrain.optim.method.dcp_state import under_own_key, unpack_shard
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
@@ -183,7 +183,7 @@ class FSDPState(RegisteredMethod):
             state_dict, problem = fsdp_checkpoint.own_stages(state_dict, self._names, self._origin)
             if problem and warns:
                 warn(problem)
-            state_dict = unpack(state_dict, warns)
+            state_dict = self._strategy.state.unpack(state_dict, warns)
             state_dict = fsdp_checkpoint.split(state_dict, self._saved_as(state_dict), self._place)
         super().load_state_dict(state_dict)
 

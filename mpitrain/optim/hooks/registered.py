@@ -28,7 +28,7 @@ from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.hooks.discarded_gradients import DiscardedGradients, all_cleared
-from mpitrain.optim.method.dcp_state import Stateful, pack, unpack
+from mpitrain.optim.method.dcp_state import Stateful, pack
 from mpitrain.optim.method.save_checks import note_step
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.optim.optimizer import DistributedOptimizer
@@ -445,7 +445,8 @@ class RegisteredMethod:
 
         def state_dict() -> dict[str, Any]:
             self._strategy.check_round_ended("stateful()", bool(self._stepped))
-            return pack(self.full_state_dict(), self._strategy.state.template, origin=self._origin)
+            template = self._strategy.state.saved_template
+            return pack(self.full_state_dict(), template, origin=self._origin)
 
         def load_entry(directory: Any, key: str) -> None:
             if state := self._read_entry(directory, key):
@@ -475,7 +476,8 @@ class RegisteredMethod:
         It warns of state that this method does not use.
         """
         self._check_state_dict(state_dict)
-        self._open().state.load_state_dict(unpack(state_dict, warns=self.comm.rank == 0))
+        state = self._open().state
+        state.load_state_dict(state.unpack(state_dict, warns=self.comm.rank == 0))
         self._stepped.clear()
         if self._discarded is not None:
             self._discarded.forget()

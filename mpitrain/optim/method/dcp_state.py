@@ -7,7 +7,7 @@ of "names", because DCP would refuse older checkpoints for lacking a new key. It
 the CPU, or all ranks would load them on the GPU of the rank that wrote them.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -71,8 +71,11 @@ def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
     return {"names": names, "owner": state["owner"], "rounds": rounds, "kept": kept}
 
 
-def unpack(state: StateDict, warns: bool) -> StateDict:
-    """Return what `pack` was given, and any other state dict as it is."""
+def unpack(state: StateDict, warns: bool, optional: Collection[str] = ()) -> StateDict:
+    """Return what `pack` was given, and any other state dict as it is.
+
+    It does not warn if tensors of the kinds in `optional` were not read.
+    """
     if not state["names"] or isinstance(state["names"][-1], str):
         return state
     *names, (record,) = state["names"]
@@ -83,7 +86,7 @@ def unpack(state: StateDict, warns: bool) -> StateDict:
         tensor = record["tensors"].get((kind, key), tensors.get((kind, unwrapped_name(key))))
         if tensor is not None:
             kept.setdefault(kind, {})[key] = tensor
-        else:
+        elif kind not in optional:
             lost[kind] = f"{kind!r} of {key!r}"
     if lost and warns:
         warn(

@@ -22,6 +22,7 @@ from mpitrain.optim.method.dcp_state import (
     from_own_key,
     pack,
     under_own_key,
+    unpack,
 )
 from mpitrain.optim.method.model_average import ModelAverage
 from mpitrain.optim.method.residual_carryover import (
@@ -64,6 +65,8 @@ class MethodState:
         self.averaged = True  # whether all ranks hold the same state
         self._loaded: State = {}  # for parts that the synchronizer creates later
         self.template: Template = {}
+        self._cleared_kinds = ("moves",) if self._traits.lean_state else ()  # by a save
+        self.stays_divided = self._traits.lean_state  # after a framework's or our own save or load
         self.division: NodeDivision | None = None  # of the outer momentum and the residuals
         # The state that a resumed run should load before its first step.
         self.expected = {outer_momentum.KIND}.intersection(self._traits.state_kinds)
@@ -105,6 +108,11 @@ class MethodState:
             template.update(dict.fromkeys(keys if param.requires_grad else (), param))
         self.template = template
 
+    @property
+    def saved_template(self) -> Template:
+        """The part of `template` that a save stores."""
+        return {key: x for key, x in self.template.items() if key[0] not in self._cleared_kinds}
+
     def release_loaded(self, params: Sequence[Tensor], only_taken: bool = False) -> None:
         """Drop the loaded state that the synchronizer's parts take, by its first local step.
 
@@ -136,6 +144,11 @@ class MethodState:
         """Make divided state complete, after an average or a load. Collective."""
         if self.division is not None:
             self.division.prepare_state_dicts()
+
+    def gather_after_checkpoint(self) -> None:
+        """`Checkpoints` calls it after a save or a load, without `keep_divided`. Collective."""
+        if not self.stays_divided:
+            self.gather_pieces()
 
     def join_pieces(self, state: dict[str, Any]) -> None:
         """Make each `TensorPiece` of `state` whole on the first rank of each node. Collective."""
@@ -181,10 +194,12 @@ class MethodState:
         return not unknown and bool(highest == -negated_lowest)
 
     def average(self, mean: Callable[[Tensor], None]) -> None:
-        """Average the residuals with the in-place all-reduce `mean`."""
+        """Average the residuals with the in-place all-reduce `mean`, or clear them."""
         if isinstance(self._transport, CompressedTransport):
             self._transport.clear_rounding_errors()
         for kind, part in self.parts:
+            if kind in self._cleared_kinds:
+                part.clear()
             if kind in RESIDUALS:
                 part.average(mean)
         self._carryover.average(mean)
@@ -271,7 +286,11 @@ class MethodState:
 
     def pack(self, state: dict[str, Any], **more: Any) -> dict[str, Any]:
         """Return the result of `state_dict` in the form that `dcp_state` describes."""
-        return pack(state, self.template, **more) | self.per_rank(state)
+        return pack(state, self.saved_template, **more) | self.per_rank(state)
+
+    def unpack(self, state: dict[str, Any], warns: bool) -> dict[str, Any]:
+        """Return what `pack` was given. DCP does not read the residuals that a save would clear."""
+        return unpack(state, warns, optional=self._cleared_kinds)
 
     def per_rank(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return the entry that lets DCP store each rank's residuals, if nothing else differs."""
@@ -319,7 +338,7 @@ class MethodState:
     def _warn_if_incomplete(self, state: dict[str, Any]) -> None:
         rounds, kept = state.get("rounds", {}), state["kept"]
         progress = rounds.get("way", {})
-        for kind in sorted({kind for kind, _ in self.template}):
+        for kind in sorted({kind for kind, _ in self.saved_template}):
             tensors = kept.get(kind, {})
             if kind == outer_momentum.KIND:
                 ended = rounds.get("steps", 0) > self._traits.start and "age" not in progress

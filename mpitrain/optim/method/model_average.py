@@ -69,7 +69,8 @@ class ModelAverage:
         self._replica: dict[str, Tensor] = {}  # their own values, where these may be others
         self._digests: dict[str, int] = {}  # of the mean
         self._inputs: dict[str, int] = {}  # digests of this rank's weights that went into it
-        self._cost = 0.0, 0.0  # its part of the meter's `other` and `other_off_node`
+        self._cost = 0.0, 0.0  # the exact mean's part of the meter's `other` and `other_off_node`
+        self._exact_nbytes = 0  # of the tensors that took the exact mean
         self._sketches: Named = {}  # the same, of weights that a change of mode may round
         self._evaluated: Named = {}  # sketches of the mean within a round, until the next step
         self.left_evaluated = False  # the round has ended at other weights than these
@@ -145,12 +146,21 @@ class ModelAverage:
         """
         tensors = self._to_average(stand_ins)
         if not self._has_mean_of(tensors):
-            return self._average(tensors, self._unmetered_comm)
+            return self._average(self._average_cheaply(tensors), self._unmetered_comm)
         _write(tensors, self._replica)  # within `on_replica`, that holds the mean
         nbytes, off_node = self._cost
         self._meter.add_other(-nbytes, -off_node)  # the evaluation's bytes become the round's
         self._inputs = {}
-        return sum(tensor.nbytes for tensor in tensors.values())
+        return self._exact_nbytes
+
+    def _average_cheaply(self, tensors: Named) -> Named:
+        """Let the method average what it can without the exact mean; return the rest."""
+        if (saves := self._rounds.cheap_saves) is None:
+            return tensors
+        names = list(self._trained)
+        indices = saves.average_weights({i for i, name in enumerate(names) if name in tensors})
+        averaged = {names[index] for index in indices}
+        return {name: tensor for name, tensor in tensors.items() if name not in averaged}
 
     def _has_mean_of(self, tensors: Named) -> bool:
         """Say whether `temporarily` has averaged these values, and still has that. Collective."""
@@ -223,7 +233,7 @@ class ModelAverage:
                 copied = {name: x for name, x in tensors.items() if id(x) in merged}
                 copied |= self._named_buffers() if buffers_differ else {}
             self._replica = _copies(copied)
-            self._average_for_evaluation(apart)
+            self._average_for_evaluation(apart, within_step)
             if buffers_differ:
                 self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
@@ -235,12 +245,25 @@ class ModelAverage:
         rounded = [n for n, x in tensors.items() if id(x) in merged or merged and n in frozen]
         self._sketches = {name: sketch(tensors[name].detach().flatten()) for name in rounded}
 
-    def _average_for_evaluation(self, apart: Named) -> None:
+    def _average_for_evaluation(self, apart: Named, within_step: bool) -> None:
         """Note what `average` needs to take this mean for the end of the round."""
-        meter = self._meter
         self._inputs = {name: digest(param) for name, param in apart.items()}
+        tensors = {name: param.data for name, param in apart.items()}
+        saves = self._rounds.cheap_saves
+        if saves is None or self._rounds.level and not within_step:  # no round is left to end
+            self._average_exactly(tensors)
+            return
+        with torch.inference_mode(False):
+            self._rounds.begin()  # a state from within a round may just have been loaded
+        with saves.evaluating() as params:
+            stand_ins = dict(zip(self._trained, params, strict=True))
+            tensors = {name: stand_ins.get(name, tensor) for name, tensor in tensors.items()}
+            self._average_exactly(self._average_cheaply(tensors))
+
+    def _average_exactly(self, tensors: Named) -> None:
+        meter = self._meter
         nbytes, off_node = meter.other, meter.other_off_node
-        self._average({name: param.data for name, param in apart.items()}, self._comm)
+        self._exact_nbytes = self._average(tensors, self._comm)
         self._cost = meter.other - nbytes, meter.other_off_node - off_node
 
     def _is_round_over(self) -> bool:

@@ -19,7 +19,13 @@ from mpitrain.comm.metered import MeteredComm, metered, metered_channel, reduces
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.compat import context_type
-from mpitrain.compressors.hierarchical import Hierarchy, cross_comm, node_split, open_hierarchy
+from mpitrain.compressors.hierarchical import (
+    Hierarchy,
+    cross_comm,
+    node_split,
+    open_hierarchy,
+    shard_count,
+)
 from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
@@ -42,7 +48,7 @@ from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.local_steps.replica import check_averageable
 from mpitrain.synchronizers.protocol import resolve_between, traits_of
-from mpitrain.synchronizers.rounds import EveryStep, JobGroup, Rounds, Tools
+from mpitrain.synchronizers.rounds import EveryStep, JobGroup, NodeGroups, Rounds, Tools
 from mpitrain.synchronizers.transports.bsp import BSP
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.digests import digest
@@ -226,6 +232,7 @@ class Strategy:
                 shardings=self.shardings,
                 divide_state=partial(self._divide_state, model),
                 sum_over_shards=self._sum_over_shards,
+                node_groups=partial(_node_groups, comm, options),
             )
             if jobs:
                 self.rounds = jobs._attach(tools, model, options)
@@ -514,7 +521,9 @@ class Strategy:
         if residuals:
             self.state.average(self._mean)
         if averages_optimizer:
-            average_optimizer_state(self._optimizer, self.metered_comm)
+            saves = self.rounds.cheap_saves
+            equalize = saves.equalize_state if saves else None
+            average_optimizer_state(self._optimizer, self.metered_comm, equalize)
 
     def check_round_ended(self, caller: str, within_step: bool = False) -> None:
         """Call it before another library's save, which may have read the weights already."""
@@ -553,6 +562,12 @@ def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
         and options["schedule"] not in DEFERRED  # ranks need not advance the phases after step()
         and traits_of(options["synchronizer"]).supports_hierarchy
     )
+
+
+def _node_groups(comm: Comm, options: Options) -> NodeGroups | None:
+    if not _compresses_between_nodes(comm, options):
+        return None
+    return NodeGroups(_node_comm(comm), cross_comm(comm), shard_count(comm))
 
 
 def compressor_of(options: Options) -> Any:

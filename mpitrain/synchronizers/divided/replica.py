@@ -62,9 +62,9 @@ class DividedReplica(Replica):
             average_tensors([self._flat(index) for index in self._cuts], node_comm)
         super().compute_delta()
 
-    def share_params(self) -> None:
+    def share_params(self, other: bool = False) -> None:
         flats = ((self._flat(index), cut) for index, cut in self._cuts.items())
-        self._division.broadcast_pieces(flats, "weights")
+        self._division.broadcast_pieces(flats, "weights", other)
 
     @torch.no_grad()
     def anchors_by_index(self) -> dict[int, Tensor]:

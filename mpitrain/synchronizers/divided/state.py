@@ -230,6 +230,13 @@ class DividedResiduals(DividedState):
         pieces = self._get_pieces() if found else {}
         return {index: pieces[index] for index in found}
 
+    def clear(self) -> None:
+        """Drop the residuals and their memory. Local."""
+        for buffer in self._buffers:
+            buffer.clear()
+        self._cuts, self._whole, self.on_every_rank = {}, {}, set()
+        self._partial, self.is_equal_on_all_nodes = False, True
+
     def norm(self) -> float:
         tensors = {**self._whole, **self._get_pieces()}.values()
         return flatten.norm(tensor.reshape(-1) for tensor in tensors)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from torch import Tensor
 
+from mpitrain.compressors import Compressor
 from mpitrain.compressors.fused import divide_
 from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.divided.division import NodeDivision
@@ -70,6 +71,12 @@ class DividedTransport:
         if self._blocking:
             work.wait()
         return work
+
+    def average_once(self, compressor: Compressor, pieces: Tensor) -> None:
+        """See `CompressedTransport`. It is collective among the ranks that own these `pieces`."""
+        comm = self._division.comm
+        pieces.mul_(comm.local_size * comm.node_count / comm.size)  # larger nodes count more
+        self._transport.average_once(compressor, pieces)
 
 
 def new_transports(

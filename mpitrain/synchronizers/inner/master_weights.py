@@ -26,11 +26,11 @@ TORCH_STATISTICS = {
 
 
 @contextmanager
-def on_master_weights(tools: Tools) -> Iterator[None]:
+def on_master_weights(tools: Tools, keeps_copies: bool = False) -> Iterator[None]:
     """Run a block that changes `tools.params`, and write its result to their copies too. Local.
 
     Copies with more bits stand in for the 16-bit parameters in that list meanwhile: the average of
-    rounded weights would lose small updates.
+    rounded weights would lose small updates. With `keeps_copies`, only the parameters change.
     """
     if not (copies := find_copies(tools)):
         yield
@@ -40,13 +40,14 @@ def on_master_weights(tools: Tools) -> Iterator[None]:
     for i, param in enumerate(params):
         # Also without a copy: another rank may have one, and the anchors must stay equal.
         if wider and param.requires_grad and wide_dtype(param) != param.dtype:
-            values = wider.get(i, param).detach().to(param.device, wide_dtype(param))
+            values = wider.get(i, param).detach()
+            values = values.to(param.device, wide_dtype(param), copy=keeps_copies)
             current[i] = values.view(param.shape).requires_grad_()
     try:
         yield
     finally:
         with torch.no_grad():
-            for i, target in *copies, *enumerate(params):
+            for i, target in *(() if keeps_copies else copies), *enumerate(params):
                 if address_of(target) != address_of(current[i]):
                     target.copy_(current[i].reshape(target.shape))
         current[:] = params

@@ -1,7 +1,7 @@
 """Aligns optimizer state and hyperparameters between ranks that step independently."""
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 from zlib import crc32
@@ -24,17 +24,22 @@ from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import data_of, has_only_codes, is_wrapper
 from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
+Equalize = Callable[[Optimizer, Any, Sequence[torch.Tensor]], bool]  # `CheapSaves.equalize_state`
 
-def average_optimizer_state(optimizer: Optimizer, comm: Comm) -> int:
+
+def average_optimizer_state(
+    optimizer: Optimizer, comm: Comm, equalize: Equalize | None = None
+) -> int:
     """Make the state equal on all ranks, as a checkpoint needs; return the bytes of that state.
 
     A parameter's state is copied whole from the first rank that has it if some ranks lack it, or
     if a part has no mean: lists, integer tables, and quantized codes with their scales. Collective.
+    Of the other state, only that is averaged which `equalize` leaves.
     """
-    return sum(_average_state(member, comm) for member in state_holders(optimizer))
+    return sum(_average_state(member, comm, equalize) for member in state_holders(optimizer))
 
 
-def _average_state(optimizer: Optimizer, comm: Comm) -> int:
+def _average_state(optimizer: Optimizer, comm: Comm, equalize: Equalize | None) -> int:
     params = parameters_of(optimizer)
     states = {i: state for i, param in enumerate(params) if (state := optimizer.state.get(param))}
     states = {i: {key: shard_of(x) for key, x in state.items()} for i, state in states.items()}
@@ -52,8 +57,12 @@ def _average_state(optimizer: Optimizer, comm: Comm) -> int:
         for i, state in received.items() if comm.rank != root else ():
             optimizer.state[params[i]] = tree_map(partial(_to_device, params[i], moved), state)
     for group in by_sharding(sorted(common), sharding_ids(params)):
-        values = [states[i][key] for i in group for key in sorted(states[i], key=str)]
-        nbytes += average_tensors([value for value in values if _has_mean(value)], comm)
+        items = [(key, states[i][key]) for i in group for key in sorted(states[i], key=str)]
+        items = [(key, value) for key, value in items if _has_mean(value)]
+        for key in dict(items) if equalize else ():
+            if equalize and equalize(optimizer, key, [x for its, x in items if its == key]):
+                items = [(its, value) for its, value in items if its != key]
+        nbytes += average_tensors([value for _, value in items], comm)
     return nbytes
 
 

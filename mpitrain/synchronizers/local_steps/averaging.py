@@ -108,7 +108,7 @@ class OuterUpdate:
 
     synchronizes = True  # all ranks have the same parameters after `apply`
     needs_own_delta = False  # otherwise `apply` gets an empty dict
-    finishes_with_mean = False  # a round that ends early takes the exact mean, without `finish`
+    finishes_with_mean = False  # a round that ends early takes `Tools.average_model`, not `finish`
     repartitions = False  # after each synchronization, as a resumed run does
     division: NodeDivision | None = None  # then a replica has only this rank's pieces
 
@@ -437,6 +437,12 @@ class Averaging(LocalMethod):
                 self._division.divide(orders)
             self._fragments[-1].replica = self._new_replica(orders[-1])
             self._fragments[-1].replica.load_anchors(anchors)
+
+    def anchored_fragments(self) -> list[Fragment]:
+        """Return the fragments, with the anchors that their next exchange will use. Collective."""
+        if not self._anchors_equal:
+            self._broadcast_anchors([fragment.replica for fragment in self._fragments])
+        return self._fragments
 
     def _broadcast_anchors(self, replicas: Sequence[Replica]) -> None:
         tools, division = self._tools, self._division

@@ -95,8 +95,11 @@ class Replica:
         """Return a context for reading and writing `params`."""
         return nullcontext()
 
-    def share_params(self) -> None:
-        """Give the node's other ranks what only this rank has written. Collective there."""
+    def share_params(self, other: bool = False) -> None:
+        """Give the node's other ranks what only this rank has written. Collective there.
+
+        With `other`, the bytes count beside those of the rounds.
+        """
 
     def zeros(self) -> Flats:
         return {kind: torch.zeros_like(flat) for kind, flat in self.flats.items()}
@@ -115,6 +118,11 @@ class Replica:
     def anchors_by_index(self) -> dict[int, torch.Tensor]:
         anchors = [param.detach() for param in self.params] if self._swapped else self._anchor_views
         return dict(zip(self.indices, anchors, strict=True))
+
+    def params_and_anchors(self) -> dict[int, tuple[torch.Tensor, torch.Tensor]]:
+        """Return each of `params` with its anchor, by index."""
+        pairs = zip(self.params, self._anchor_views, strict=True)
+        return dict(zip(self.indices, pairs, strict=True))
 
     def gather_anchors(self) -> dict[int, torch.Tensor]:
         """Return all anchors by index, also those of the node's other ranks. Collective there."""

@@ -126,6 +126,12 @@ class CompressedTransport:
         steps = self._reduce(compressor, part.span, self._state(compressor, part), self._hierarchy)
         return self._pipeline.begin(wrap(steps), part.what)
 
+    def average_once(self, compressor: Compressor, values: torch.Tensor) -> None:
+        """Average flat `values` without any state, beside the rounds. Collective and blocking."""
+        state = BucketState(None, [Segment(0, values.numel())], self._context)
+        steps = self._exchange(compressor, values, state, self._hierarchy)
+        self._pipeline.begin(steps, "mean of the replicas", metered=False).wait(block=True)
+
     def scatter(self, part: Part) -> Work:
         if part.bucket is None:
             if self._probe_compressor is None:
