@@ -49,10 +49,8 @@ class CheapSaves(Protocol):
     def average_weights(self, indices: Collection[int]) -> list[int]:
         """Average what it can of these `Tools.params`, and return the indices. Collective."""
 
-    def equalize_state(
-        self, optimizer: torch.optim.Optimizer, key: Any, tensors: Sequence[torch.Tensor]
-    ) -> bool:
-        """Make optimizer state equal on all ranks, or return False for its mean. Collective."""
+    def equalize_optimizer_state(self) -> None:
+        """Give all ranks the same state, as a checkpoint needs. Collective."""
 
 
 class Tools(NamedTuple):

@@ -520,10 +520,10 @@ class Strategy:
         averages_optimizer = self.rounds.local and not self.state.is_still_averaged(checksum)
         if residuals:
             self.state.average(self._mean)
-        if averages_optimizer:
-            saves = self.rounds.cheap_saves
-            equalize = saves.equalize_state if saves else None
-            average_optimizer_state(self._optimizer, self.metered_comm, equalize)
+        if averages_optimizer and self.rounds.cheap_saves:
+            self.rounds.cheap_saves.equalize_optimizer_state()
+        elif averages_optimizer:
+            average_optimizer_state(self._optimizer, self.metered_comm)
 
     def check_round_ended(self, caller: str, within_step: bool = False) -> None:
         """Call it before another library's save, which may have read the weights already."""

@@ -40,10 +40,14 @@ class LeanAveraging(Averaging):
     def run(self, event: int, summary: Summary | None) -> None:
         ends_round = event == self._last_send
         if ends_round and (self._rounds + 1) % self._sharing_rounds == 0:
-            self._shared_moments.share(self._settings.adam_states())
+            self.share_moments()
         super().run(event, summary)
         if ends_round and summary is not None:
             self._noise.end_round(summary.sums)
+
+    def share_moments(self) -> None:
+        """See `SharedMoments`. Collective."""
+        self._shared_moments.share(self._settings.adam_states())
 
     def _apply(self, fragment: Fragment) -> None:
         super()._apply(fragment)

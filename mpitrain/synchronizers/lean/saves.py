@@ -2,25 +2,26 @@
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, cast
+from typing import cast
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
+from mpitrain.comm.metered import metered
 from mpitrain.synchronizers.inner.master_weights import on_master_weights
+from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state
+from mpitrain.synchronizers.lean.averaging import LeanAveraging
 from mpitrain.synchronizers.lean.one_bit_mean import put_one_bit_mean
 from mpitrain.synchronizers.lean.owned_moments import OwnedMoments
-from mpitrain.synchronizers.local_steps.averaging import Averaging
 from mpitrain.synchronizers.rounds import Tools
 
 
 class LeanSaves:
     """See `CheapSaves`. Only with `knows_optimizer` may it clear and round optimizer state."""
 
-    def __init__(self, tools: Tools, method: Averaging, knows_optimizer: bool) -> None:
+    def __init__(self, tools: Tools, method: LeanAveraging, knows_optimizer: bool) -> None:
         self._tools, self._method = tools, method
-        self._moments = OwnedMoments(tools) if knows_optimizer else None
+        self._equalize = OwnedMoments(tools).equalize if knows_optimizer else None
 
     @contextmanager
     def evaluating(self) -> Iterator[Sequence[Tensor]]:
@@ -38,5 +39,7 @@ class LeanSaves:
         fragments = self._method.anchored_fragments() if indices else []
         return [i for each in fragments for i in put_one_bit_mean(self._tools, each, indices)]
 
-    def equalize_state(self, optimizer: Optimizer, key: Any, tensors: Sequence[Tensor]) -> bool:
-        return self._moments is not None and self._moments.equalize(optimizer, key, tensors)
+    def equalize_optimizer_state(self) -> None:
+        tools = self._tools
+        self._method.share_moments()  # or a row that its owner has not used would get zeros
+        average_optimizer_state(tools.optimizer, metered(tools.comm, tools.meter), self._equalize)

@@ -163,21 +163,20 @@ def test_a_ranks_own_state_from_within_a_round_evaluates_as_before():
     on((0, 0, 1), program)
 
 
-def moments_around_a_save(optimizer, **options):
-    """Return the state of a matrix on each of three ranks before a save, and the common one."""
+def moments_around_a_save(optimizer, shape=(768,), **options):
+    """Return the state of a parameter on each of three ranks before a save, and the common one."""
 
     def program(comm):
-        net = network()[0]
-        net.bias = None
+        net = torch.nn.ParameterList([torch.zeros(shape, dtype=torch.float64)])
         method = mt.LeanDiLoCo(2, **options)
         opt = mt.DistributedOptimizer(optimizer(net.parameters()), net, comm, synchronizer=method)
         for step in range(2):
-            net(batch(comm.rank, step)).square().sum().backward()
+            (net[0].view(4, 8, 24) * batch(comm.rank, step)).sum().backward()
             opt.step()
             opt.zero_grad()
-        before = copy.deepcopy(opt.state[net.weight])
+        before = copy.deepcopy(opt.state[net[0]])
         state = opt.full_state_dict()
-        assert state["mpitrain"]["method"]["kept"]["moves"].keys() == {":turn"}
+        assert state["mpitrain"]["method"]["kept"]["moves"].keys() <= {":turn"}
         return before, state["state"][0]
 
     before, after = zip(*on(THREE, program), strict=True)
@@ -187,7 +186,7 @@ def moments_around_a_save(optimizer, **options):
 
 def from_owners(states, key):
     chunks = [state[key].flatten().chunk(3)[rank] for rank, state in enumerate(states)]
-    return torch.cat(chunks).bfloat16().double().view(32, 24)
+    return torch.cat(chunks).bfloat16().double().view_as(states[0][key])
 
 
 def test_a_save_clears_first_moments_and_takes_the_others_from_their_owners():
@@ -198,9 +197,21 @@ def test_a_save_clears_first_moments_and_takes_the_others_from_their_owners():
     assert not moments_around_a_save(sgd)[1]["momentum_buffer"].any()
 
 
+def test_a_row_that_only_another_replica_has_used_keeps_its_second_moment():
+    def program(comm):
+        net = torch.nn.ParameterList([torch.zeros(3, 256)])
+        opt = mt.DistributedOptimizer(adam(net.parameters()), net, comm, synchronizer="lean_diloco")
+        net[0][comm.rank - 1].sum().backward()
+        opt.step()
+        return opt.full_state_dict()["state"][0]["exp_avg_sq"]
+
+    mean = torch.full((3, 256), (1 - 0.999) / 3)
+    torch.testing.assert_close(on(THREE, program), [mean] * 3, rtol=2**-8, atol=0)
+
+
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
 def test_muon_keeps_its_momentum():
-    before, after = moments_around_a_save(torch.optim.Muon)
+    before, after = moments_around_a_save(torch.optim.Muon, (32, 24))
     assert_equal(after["momentum_buffer"], from_owners(before, "momentum_buffer"))
 
 
@@ -234,7 +245,9 @@ def test_the_bytes_between_nodes_are_those_of_the_formats(between):
         return torch.tensor(costs[1:])
 
     one_round, bfloat16_half = 256 * 35, 256 * 256  # a block of 256 values has 35 bytes
-    expected = torch.tensor([one_round, 0, one_round, one_round + bfloat16_half, 0])
+    row_and_column_means = 2 * 256 * 4 * 3 // 2  # around a ring of four ranks
+    save = one_round + bfloat16_half + row_and_column_means
+    expected = torch.tensor([one_round, 0, one_round, save, 0])
     assert_equal(sum(on((0, 0, 1, 1), program)[:2]), expected, atol=64)  # and step counters
 
 
