@@ -88,10 +88,7 @@ class Strategy:
         meter: Meter | None = None,
         sum_over_shards: Callable[[torch.Tensor], object] = lambda values: None,
     ) -> None:
-        # Under FSDP2, `comm` has one rank of each replica of the mesh.
-        node_count = comm.node_count if _may_split_by_node(comm) and not dtensors else 1
-        synchronizer = resolve_between(options["synchronizer"], comm.size, node_count)
-        compressor, options = options["compressor"], {**options, "synchronizer": synchronizer}
+        options = _resolve_replicas(options, comm, is_sharded=bool(dtensors))
         self._comm, self._optimizer, self._params, self._names = comm, optimizer, params, names
         self._options, self._sync, dtensors = options, sync, dtensors or {}
         shardings = dict(zip(dtensors, sharding_ids(dtensors.values()), strict=True))
@@ -100,9 +97,9 @@ class Strategy:
         self._set_hooks, self._cleanup = set_hooks, cleanup
         self._sum_over_shards = sum_over_shards
         self._before_retire = ExitStack()  # closed before any channel is released
-        self._traits = traits = traits_of(synchronizer)
+        self._traits = traits = traits_of(options["synchronizer"])
         self._sends_gradients, self._own_codec = traits.sends_gradients, traits.codec
-        self.stateful = bool(compressor or synchronizer)
+        self.stateful = bool(options["compressor"] or options["synchronizer"])
         self.on_device = any(param.device.type != "cpu" for param in params)
         self.between_nodes = traits.between == "nodes"
         self.gradient_comm = _node_comm(comm) if self.between_nodes else comm
@@ -547,6 +544,13 @@ class Strategy:
         self.state.averaged = old.state.averaged
         self.drift.fired = old.drift.fired
         self.checks.given, self.state.expected = old.checks.given, old.state.expected
+
+
+def _resolve_replicas(options: Options, comm: Comm, is_sharded: bool) -> Options:
+    """Return `options` without between="auto". Under FSDP2, `comm` has a rank of each replica."""
+    node_count = comm.node_count if _may_split_by_node(comm) and not is_sharded else 1
+    synchronizer = resolve_between(options["synchronizer"], comm.size, node_count)
+    return {**options, "synchronizer": synchronizer}
 
 
 def _may_split_by_node(comm: Comm) -> bool:
