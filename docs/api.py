@@ -32,8 +32,8 @@ SECTIONS = {  # names below `mpitrain`
     "Training": "DistributedOptimizer utils.traffic.Traffic LARS LAMB Lion Signum SyncBatchNorm "
     "average_parameters broadcast_parameters broadcast_optimizer_state",
     "DDP and FSDP2 models": "register_compression register_synchronizer DDPState FSDPState",
-    "Transformers and Lightning": "transformers.train lightning.MPITrainStrategy "
-    "lightning.last_checkpoint",
+    "Transformers and Lightning": "transformers.train transformers.synchronize "
+    "lightning.MPITrainStrategy lightning.last_checkpoint",
     "Data": "Sampler HDF5Dataset data.Seeded Loop check_data",
     "Checkpoints and preemption": "Checkpoints SharedRun should_stop protect_workers Ending "
     "note_step",

@@ -250,6 +250,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         If nothing is pending, it costs one all-reduce of 64 bytes; with local steps, one pass over
         the parameters to compare their digests.
 
+        With local steps, call it before you write to the weights, as when you load a state dict or
+        merge an adapter, and write the same values on all ranks. Otherwise the write counts as
+        training, and the outer momentum of a DiLoCo applies it several times. In a `SharedRun`
+        it always counts as training.
+
         Args:
             gradients: False if `p.grad` will not be read, which saves "dear" an all-gather.
         """

@@ -25,7 +25,7 @@ from mpitrain.transformers.callback import Callback
 from mpitrain.transformers.checkpoints import uses_fsdp2
 from mpitrain.transformers.resume import plan_start
 
-__all__ = ["train"]
+__all__ = ["synchronize", "train"]
 
 
 def train(
@@ -85,6 +85,36 @@ def train(
     elif method != (None, None) and trainer.args.world_size > 1:  # there was nothing to train
         result.metrics.update(sent_bytes=0, dense_bytes=0, total_sent_bytes=0)
     return result
+
+
+def synchronize(trainer: Trainer) -> None:
+    """End the round of local steps, so that a callback may write to the weights.
+
+    All ranks must call it in the same event, and then write the same values. Without this call,
+    the outer momentum of a DiLoCo takes the write for training, and applies it several times.
+    It does nothing unless `train` has given `trainer` a synchronizer.
+
+    Args:
+        trainer: The `Trainer` that was passed to `train`.
+
+    Raises:
+        UsageError: If `trainer` is not a `Trainer`.
+
+    Example:
+        ```python
+        class Reset(TrainerCallback):
+            def on_step_end(self, args, state, control, model, **kwargs):
+                if state.global_step % 1000 == 0:
+                    synchronize(trainer)
+                    merge_and_reset_adapters(model)
+        ```
+    """
+    if not isinstance(trainer, Trainer):
+        name = type(trainer).__name__
+        raise UsageError(f"synchronize() takes a transformers.Trainer, not {name!r}")
+    for callback in trainer.callback_handler.callbacks:
+        if isinstance(callback, Callback) and callback.hook is not None:
+            callback.hook.synchronize()
 
 
 def _add_callback(trainer: Trainer, method: tuple[Any, Any]) -> Callback:

@@ -45,8 +45,9 @@ def test_on_two_ranks(launch, case):
     launch.check(case)
 
 
-def test_a_save_or_resume_leaves_whole_state_unless_it_is_kept_divided(environ, tmp_path):
-    check([*COMMAND, "launch", "-n", "3"], environ, tmp_path, on("gloo", "divided_state"))
+def test_divided_state_and_a_merged_adapter_on_two_nodes(environ, tmp_path):
+    cases = on("gloo", "divided_state merged_adapter")
+    check([*COMMAND, "launch", "-n", "3"], environ, tmp_path, cases)
 
 
 @pytest.mark.rare

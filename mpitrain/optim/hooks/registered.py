@@ -393,7 +393,12 @@ class RegisteredMethod:
 
     @torch_compat.never_compile
     def synchronize(self) -> None:
-        """End the round of local steps, so that all ranks have the same model. Collective."""
+        """End the round of local steps, so that all ranks have the same model. Collective.
+
+        Call it before you write to the weights, as when you load a state dict or merge an adapter,
+        and write the same values on all replicas. Otherwise the write counts as training, and the
+        outer momentum of a DiLoCo applies it several times.
+        """
         with self._between_steps() as strategy:
             strategy.drain()
 

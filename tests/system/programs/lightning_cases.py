@@ -21,6 +21,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import adapters
 import generated
 import lightning
 import pytest
@@ -337,8 +338,8 @@ def resume():
     last = STEPS * ACCUMULATE - 1
     both = {"synchronizer": mt.DiLoCo(every=3), "compressor": "int8"}
     stop_and_resume("resume", TOP_K, lambda: None, 0)
-    one_bit = {"synchronizer": mt.OneBitDiLoCo(every=2, overlap=True)}
-    stop_and_resume("one bit", one_bit, lambda: None, last + 1, kind=Scheduled, validate=True)
+    lean = {"synchronizer": mt.LeanDiLoCo(every=2, overlap=True)}
+    stop_and_resume("lean", lean, lambda: None, last + 1, kind=Scheduled, validate=True)
     workers = partial(DataLoader, DATA, 2, num_workers=1)
     idle = {"num_workers": 1, "persistent_workers": True, "generator": torch.Generator()}
     options = {"kind": Scheduled, "validate": True, "held_out": idle}
@@ -347,6 +348,33 @@ def resume():
         stop_and_resume(f"epoch {at}", DILOCO, lambda: None, at, validate=True)
     trainer = fit("last step", Module(signal_at=2 * last + 1), TOP_K)
     assert trainer.code is None and trainer.global_step == EPOCHS * STEPS
+
+
+def merged_adapter():
+    """On three ranks, of which the first two are one node."""
+
+    def run(merges):
+        def reset(trainer, *_):
+            trainer.strategy.method.synchronize()
+            if merges:
+                adapters.merge(layer)
+
+        def after_batch(trainer, module, outputs, batch, index):
+            if index == ACCUMULATE - 1:  # within a round
+                weights = trainer.strategy.method.comm.all_gather_object(flat(module))
+                assert weights[0].equal(weights[1]) and not weights[0].equal(weights[2])
+                reset(trainer)
+
+        module = Module()
+        layer = adapters.add_base(module.net[2])
+        # At the end of an epoch, the model still holds the mean for the validation.
+        callback = LambdaCallback(on_train_batch_end=after_batch, on_train_epoch_end=reset)
+        method = {"synchronizer": mt.LeanDiLoCo(every=2)}
+        fit("adapter", module, method, validate=True, callbacks=[callback])
+        return adapters.merged(layer)
+
+    with mock.patch.dict(os.environ, GROUP_RANK=str(RANK // 2)):
+        adapters.assert_same_training(run(True), run(False), network()[2].weight)
 
 
 def divided_state():

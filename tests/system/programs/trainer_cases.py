@@ -15,6 +15,7 @@ from pathlib import Path
 from unittest import mock
 
 import accelerate
+import adapters
 import generated
 import pytest
 import torch
@@ -33,7 +34,7 @@ from transformers import (
 
 import mpitrain as mt
 from mpitrain.runtime import attempts, launch
-from mpitrain.transformers import train
+from mpitrain.transformers import synchronize, train
 from mpitrain.utils import private_names
 
 FOLDER = Path(sys.argv[1])
@@ -41,6 +42,7 @@ BATCH, ACCUMULATE, EPOCH, STEPS = 2, 2, 4, 10  # an epoch has 4 steps
 LR, MOMENTUM, CLIP, SHARE, EVERY = 0.1, 0.5, 0.8, 0.1, 3
 TOP_K, DILOCO = {"compressor": mt.TopK(SHARE)}, {"synchronizer": mt.DiLoCo(every=EVERY)}
 ONE_BIT = {"synchronizer": mt.OneBitDiLoCo(every=EVERY)}
+LEAN = {"synchronizer": mt.LeanDiLoCo(every=EVERY)}
 WORSENING = {  # the first evaluation stays the best
     "eval_strategy": "steps",
     "eval_steps": 2,
@@ -226,7 +228,7 @@ def methods_match_the_reference_with_accumulation_and_clipping():
 
 @case
 def a_stopped_run_resumes_to_the_same_bits():
-    for number, method in enumerate([{}, TOP_K, DILOCO, TOP_K | DILOCO, ONE_BIT]):
+    for number, method in enumerate([{}, TOP_K, TOP_K | DILOCO, ONE_BIT, LEAN]):
         name = f"stopped{number}"
         steps = [stop(name, step, method) for step in (1, 6)]
         resumed = trained(make(name), **method)
@@ -791,6 +793,27 @@ def weights_that_an_evaluation_merges_are_restored():
     trainer.model.first.requires_grad_(False)
     train(trainer, **DILOCO)
     torch.testing.assert_close(trainer.model.train().first.weight, Model().first.weight)
+
+
+@case
+def a_callback_synchronizes_before_it_merges_an_adapter():
+    def run(merges):
+        def reset(*_, **__):
+            synchronize(trainer)
+            if merges:
+                adapters.merge(layer)
+
+        callback = At([EVERY, 5], reset)  # at the end of a round, and within one
+        callback.on_evaluate = reset  # while the model holds the mean
+        trainer = make("adapter", callback, eval_strategy="steps", eval_steps=7)
+        layer = adapters.add_base(trainer.model.second)
+        train(trainer, **LEAN)
+        return adapters.merged(layer)
+
+    adapters.assert_same_training(run(True), run(False), Model().second.weight)
+    synchronize(make("without a method"))
+    with pytest.raises(mt.errors.UsageError, match="not 'Model'"):
+        synchronize(Model())
 
 
 @case
