@@ -51,6 +51,7 @@ def every_method_is_accepted(sgd: torch.optim.SGD, model: torch.nn.Module) -> No
     compress(mt.OneBit(), mt.TopK(), mt.FastSGD(), mt.GTopK(), mt.RandomK(), mt.Threshold())
     compress(mt.DGC(), mt.ScaleCom(), mt.PowerSGD())
     synchronize("bsp", OwnSynchronizer(), mt.OneBitDiLoCo(), mt.LocalSGD(), mt.SparseLoCo())
+    synchronize(mt.LeanDiLoCo())
     synchronize(mt.CoCoD(), mt.EASGD(), mt.Gossip(), mt.Stale(), mt.SSP(), mt.Backup(), mt.ASP())
     synchronize(mt.MajorityVote(), mt.OneBitAdam(), mt.LASG())
     synchronize(mt.DiLoCo(between=mt.SharedRun("runs/big", samples=10**9)))

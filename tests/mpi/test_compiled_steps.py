@@ -27,7 +27,7 @@ METHODS = {
     "dense": {"synchronizer": "bsp"},
     "int8": {"synchronizer": "bsp", "compressor": "int8"},
     "top_k": {"synchronizer": "bsp", "compressor": "top_k"},
-    "one_bit_diloco": {"synchronizer": "one_bit_diloco"},
+    "lean_diloco": {"synchronizer": "lean_diloco"},
     "priority": {"schedule": "priority"},
 }
 
@@ -152,11 +152,11 @@ def compare(start, function):
     [
         ("loop", "dense", Run.whole_step),
         ("loop", "int8", Run.whole_step),
-        ("loop", "one_bit_diloco", Run.step_with_closure),
+        ("loop", "lean_diloco", Run.step_with_closure),
         ("ddp", "top_k", Run.whole_step),
-        ("ddp", "one_bit_diloco", Run.step_with_closure),
+        ("ddp", "lean_diloco", Run.step_with_closure),
         ("fsdp", "int8", Run.whole_step),
-        ("fsdp", "one_bit_diloco", Run.whole_step),
+        ("fsdp", "lean_diloco", Run.whole_step),
         ("horovod", "dense", Run.whole_step),
         ("horovod", "dense", Run.step_with_closure),
     ],
@@ -168,7 +168,7 @@ def test_the_users_code_is_compiled_once_and_ours_never(entry, method, function)
     assert not traced_files()
 
 
-@pytest.mark.parametrize("entry, method", [("loop", "dense"), ("ddp", "one_bit_diloco")])
+@pytest.mark.parametrize("entry, method", [("loop", "dense"), ("ddp", "lean_diloco")])
 def test_the_optimizers_step_may_be_compiled_alone(entry, method):
     plain, run, compiler = Run(entry, method), Run(entry, method), Compiler(aot_eager)
     update = compiler(run.optimizer.step)

@@ -424,7 +424,7 @@ def test_one_bit_diloco_converts_the_settings_only_for_the_update(group, overlap
 
 @pytest.mark.parametrize(
     "method",
-    [mt.DiLoCo(2, fragments=2, delay=1), mt.CoCoD(1), mt.OneBitDiLoCo(2, overlap=True)],
+    [mt.DiLoCo(2, fragments=2, delay=1), mt.CoCoD(1), mt.LeanDiLoCo(2, overlap=True)],
     ids=lambda method: type(method).__name__,
 )
 def test_a_delay_of_one_step_runs_both_phases_while_the_program_computes(group, method):

@@ -15,6 +15,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn.parallel import DistributedDataParallel
 
 import mpitrain as mt
+from mpitrain.comm import threaded
 from mpitrain.comm.process_group import comm_of
 from mpitrain.gradients import arena
 from mpitrain.optim.method import strategy
@@ -116,8 +117,60 @@ def test_local_steps_compress_the_delta_of_each_node(on_nodes, delay):
         assert weight.equal(-bf16_between(nodes, 0, weight.shape))
 
 
-@pytest.mark.parametrize("nodes, backend", [((0, 1, 0, 1), "gloo"), ((0, 0, 0, 1), "mpitrain")])
-def test_divided_state_resumes_with_the_bits_of_undivided(on_nodes, monkeypatch, nodes, backend):
+@pytest.mark.parametrize("nodes", [(0, 1, 0, 1), (None, 0, 1, 0)], ids=str)
+def test_lean_diloco_takes_nodes_for_replicas_as_in_the_own_loop(on_nodes, nodes):
+    if (group := on_nodes(nodes)) is None:
+        return
+
+    def train(model, optimizer, state, written=0.0):
+        for step in range(5):
+            optimizer.zero_grad()
+            model(state.comm.rank, step).backward()
+            optimizer.step()
+            if step == 1:
+                state.synchronize()
+                for weight in model.parameters():
+                    weight.detach().add_(written)
+        return [weight.detach() - written for weight in model.parameters()]
+
+    def own_loop(comm):
+        model, method = Model(), mt.LeanDiLoCo(2, between="nodes")
+        inner = torch.optim.SGD(model.parameters(), lr=0.5)
+        optimizer = mt.DistributedOptimizer(inner, model, comm, synchronizer=method)
+        return train(model, optimizer, optimizer)
+
+    model = DistributedDataParallel(Model(), process_group=group)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    state = mt.register_synchronizer(model, optimizer, mt.LeanDiLoCo(2))
+    found = train(model, optimizer, state, written=4096.0)  # the gradients do not depend on it
+    expected = threaded.run(group.size(), own_loop, nodes=state.comm.nodes, turns=True)
+    torch.testing.assert_close(found, expected[group.rank()])
+
+
+def test_sparse_gradients_between_nodes_are_refused_with_a_remedy_that_works(on_nodes):
+    if (group := on_nodes((0, 0, 1))) is None:
+        return
+    model = DistributedDataParallel(torch.nn.Embedding(8, 4, sparse=True), process_group=group)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    with pytest.raises(mt.errors.UsageError, match="give the synchronizer between='ranks'"):
+        mt.register_synchronizer(model, optimizer, "lean_diloco")
+    state = mt.register_synchronizer(model, optimizer, mt.LeanDiLoCo(1, between="ranks"))
+    model(torch.tensor([group.rank()])).sum().backward()
+    optimizer.step()
+    weight = model.module.weight.detach()
+    assert (state.comm.all_gather(weight) == weight).all()
+
+
+@pytest.mark.parametrize(
+    "nodes, backend, method",
+    [
+        ((0, 1, 0, 1), "gloo", mt.LeanDiLoCo(2)),
+        ((0, 0, 0, 1), "mpitrain", mt.OneBitDiLoCo(2, between="nodes")),
+    ],
+)
+def test_divided_state_resumes_with_the_bits_of_undivided(
+    on_nodes, monkeypatch, nodes, backend, method
+):
     group = on_nodes(nodes, backend)
     if group is None:
         return
@@ -125,7 +178,7 @@ def test_divided_state_resumes_with_the_bits_of_undivided(on_nodes, monkeypatch,
     def train(steps, directory):
         model = DistributedDataParallel(Model(), process_group=group)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
-        state = mt.register_synchronizer(model, optimizer, mt.OneBitDiLoCo(2, between="nodes"))
+        state = mt.register_synchronizer(model, optimizer, method)
         parts = {"model": model, "optimizer": optimizer, "state": {"method": state}}
         with mt.Checkpoints(directory, comm=state.comm) as checkpoints:
             for step in range(checkpoints.load(**parts) or 0, steps):

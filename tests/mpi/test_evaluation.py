@@ -502,7 +502,7 @@ def test_saves_do_not_hide_a_resting_optimizer(gloo, monkeypatch):
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("method", [DILOCO, mt.DiLoCo(start=9), "one_bit_diloco"])
+@pytest.mark.parametrize("method", [DILOCO, mt.DiLoCo(start=9), "lean_diloco"])
 def test_outer_momentum_that_was_not_loaded_warns(start, method):
     first, forgetful, resumed = (start(method) for _ in range(3))
     with warnings_with("outer momentum", 0):

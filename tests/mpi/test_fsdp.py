@@ -470,7 +470,8 @@ METHODS = [
     (None, mt.LocalSGD(every=2, moments=1)),
     (None, mt.SparseLoCo(every=2)),
     (None, mt.OneBitDiLoCo(every=2)),
-    (None, mt.OneBitDiLoCo(every=2, overlap=True)),
+    (None, mt.LeanDiLoCo(every=2)),
+    (None, mt.LeanDiLoCo(every=2, overlap=True)),
     (None, mt.CoCoD(every=2)),
     (None, mt.EASGD(every=2)),
     ("int8", "gossip"),
@@ -489,6 +490,31 @@ def test_a_checkpoint_resumes_exactly(mesh, shared_path, method):
         train(model, optimizer, range(3, 5))
         state.close()
     assert torch.equal(weights(saved[0]), weights(loaded[0]))
+
+
+@pytest.mark.parametrize("method", ["lean_diloco", "diloco"])
+def test_a_write_after_synchronize_is_kept(mesh, method):
+    model, optimizer, state = build(mesh, None, mt.synchronizers.TABLE[method](every=2))
+    train(model, optimizer, range(2))
+    state.synchronize()
+    with torch.no_grad():
+        model.unused.weight.fill_(0.5)  # no gradient moves it
+    train(model, optimizer, range(2, 4))
+    assert (whole(model.unused.weight) == 0.5).all()
+
+
+def test_the_mesh_decides_the_replicas_of_lean_diloco_also_on_several_nodes(meshes, monkeypatch):
+    monkeypatch.setenv("GROUP_RANK", str(dist.get_rank() // 2))
+    mesh = meshes.__wrapped__("gloo", shards=1)  # new groups, which find these nodes
+    model, optimizer, state = build(mesh, None, "lean_diloco")
+
+    def count_models():
+        return len(torch.stack(state.comm.all_gather_object(weights(model))).unique(dim=0))
+
+    train(model, optimizer, [0])
+    assert count_models() == state.comm.size
+    train(model, optimizer, range(1, 4))
+    assert count_models() == 1 and state.comm.node_count == (state.comm.size + 1) // 2
 
 
 def test_a_second_save_averages_only_the_state_that_has_changed(mesh):

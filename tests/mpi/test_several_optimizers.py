@@ -193,7 +193,7 @@ def test_zero_resumes_as_a_plain_optimizer_and_back(comm, shared_path, in_state)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("entry", ["loop", "ddp"])
 @pytest.mark.parametrize(
-    "method", ["one_bit_diloco", mt.OneBitDiLoCo(adjust_optimizer=False), mt.LocalSGD(start=5)]
+    "method", ["lean_diloco", mt.OneBitDiLoCo(adjust_optimizer=False), mt.LocalSGD(start=5)]
 )
 def test_zero_is_refused_under_local_steps(entry, method):
     model = network(entry)

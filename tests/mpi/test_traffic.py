@@ -49,7 +49,7 @@ def test_the_total_of_a_whole_run_is_what_the_kernel_counts(comm, gloo, kind):
     group = comm_of(gloo)
     before = written(gloo)
     if kind == "ddp":
-        method = mt.register_synchronizer(model, optimizer, "one_bit_diloco")
+        method = mt.register_synchronizer(model, optimizer, "lean_diloco")
     else:
         recipe = mt.OneBitDiLoCo(overlap=True)
         method = optimizer = mt.DistributedOptimizer(optimizer, model, group, synchronizer=recipe)

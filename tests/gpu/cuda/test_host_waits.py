@@ -74,7 +74,7 @@ def test_with_nccl_the_residuals_check_never_waits(comm, device, counters, monke
 @pytest.mark.parametrize("device", ["by_nccl"], indirect=True)
 @pytest.mark.parametrize("overlap", [False, True])
 def test_with_nccl_a_round_never_waits_for_the_gpu(comm, device, counters, monkeypatch, overlap):
-    net, method = counted_steps.with_batch_norm(device.where), mt.OneBitDiLoCo(2, overlap)
+    net, method = counted_steps.with_batch_norm(device.where), mt.LeanDiLoCo(2, overlap)
     waits, plain = counter_of_waits(comm, counters, monkeypatch), KINDS["sgd"](net.parameters())
     with mt.DistributedOptimizer(plain, net, synchronizer=method) as optimizer:
         assert counted_steps.count(net, optimizer, comm.rank, waits) == 0

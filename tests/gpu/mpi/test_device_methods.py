@@ -15,7 +15,7 @@ from device_methods import (  # noqa: E402
 )
 
 pytestmark = pytest.mark.mpi(min_size=2)
-RECOMMENDED = ["int8", "one_bit_diloco", "one_bit_diloco, overlap"]
+RECOMMENDED = ["int8", "lean_diloco", "lean_diloco, overlap"]
 
 
 @pytest.fixture

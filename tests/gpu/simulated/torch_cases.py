@@ -284,8 +284,8 @@ def nodes_and_shards_do_not_wait_for_the_gpu():
     with mock.patch.dict(os.environ, GROUP_RANK=str(RANK // 2)):
         comm_of(group := dist.new_group())
     mesh = dist.init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
-    nodes = count_waits(mt.OneBitDiLoCo(2, overlap=True, between="nodes"), group=group)
-    shards = count_waits(mt.OneBitDiLoCo(2), mesh=mesh)
+    nodes = count_waits(mt.LeanDiLoCo(2, overlap=True), group=group)
+    shards = count_waits(mt.LeanDiLoCo(2), mesh=mesh)
     assert nodes == shards == 0, (nodes, shards)
 
 

@@ -29,7 +29,7 @@ METHODS = {
     **{name: {"compressor": compressor} for name, compressor in COMPRESSORS.items()},
     **{name: {"synchronizer": synchronizer} for name, synchronizer in SYNCHRONIZERS.items()},
     "diloco+top_k": {"synchronizer": SYNCHRONIZERS["diloco"], "compressor": "top_k"},
-    "one_bit_diloco, overlap": {"synchronizer": mt.OneBitDiLoCo(every=2, overlap=True)},
+    "lean_diloco, overlap": {"synchronizer": mt.LeanDiLoCo(every=2, overlap=True)},
     "gossip+int8": {"synchronizer": "gossip", "compressor": "int8"},
 }
 TIMING_DEPENDENT = ("ssp", "backup", "asp")

@@ -14,7 +14,7 @@ from mpitrain.errors import UsageError
 @pytest.mark.parametrize(
     "size, options, is_refused",
     [
-        (3, {"synchronizer": "one_bit_diloco"}, True),
+        (3, {"synchronizer": "lean_diloco"}, True),
         (2, {"synchronizer": mt.LocalSGD(start=100)}, True),
         (2, {"compressor": "top_k"}, True),
         (1, {"synchronizer": "diloco"}, True),  # for its outer step

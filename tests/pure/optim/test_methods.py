@@ -49,14 +49,16 @@ METHODS = {
         "compressor": mt.TopK(0.05),
     },
     "sparse_loco": {"synchronizer": mt.SparseLoCo(every=4, share=0.2)},
-    "one_bit_diloco": {"synchronizer": mt.OneBitDiLoCo()},
-    "one_bit_diloco overlap": {"synchronizer": mt.OneBitDiLoCo(overlap=True)},
+    "lean_diloco": {"synchronizer": mt.LeanDiLoCo()},
+    "lean_diloco overlap": {"synchronizer": mt.LeanDiLoCo(overlap=True)},
     "gossip fast_sgd": {"synchronizer": mt.Gossip(), "compressor": mt.FastSGD(0.3)},
     "cocod": {"synchronizer": mt.CoCoD(every=3), "compressor": "int8"},
     "easgd": {"synchronizer": mt.EASGD(every=3)},
     "stale": {"synchronizer": mt.Stale(start=2), "compressor": mt.TopK(0.05)},
     "gossip": {"synchronizer": mt.Gossip()},
     "gossip int8": {"synchronizer": mt.Gossip("ring", every=2), "compressor": "int8"},
+    "one_bit_diloco": {"synchronizer": mt.OneBitDiLoCo()},
+    "one_bit_diloco overlap": {"synchronizer": mt.OneBitDiLoCo(overlap=True)},
 }
 EXACT = 1e-12
 

@@ -379,7 +379,7 @@ SYNCHRONIZERS = [
     mt.SSP(),
     mt.LASG(),
     mt.SparseLoCo(every=4, share=0.5),
-    mt.OneBitDiLoCo(overlap=True),
+    mt.LeanDiLoCo(overlap=True),
 ]
 
 
@@ -486,7 +486,7 @@ def test_frozen_parameters_do_not_travel_until_they_are_trained(synchronizer):
 @pytest.mark.few(5)
 @pytest.mark.parametrize(
     "synchronizer",
-    [*SYNCHRONIZERS, mt.Gossip([(0, 1), (1, 2), (2, 0), (0, 2)]), mt.OneBitDiLoCo()],
+    [*SYNCHRONIZERS, mt.Gossip([(0, 1), (1, 2), (2, 0), (0, 2)]), mt.LeanDiLoCo()],
     ids=repr,
 )
 def test_models_of_16_bits_end_equal(synchronizer):

@@ -139,7 +139,7 @@ def error_feedback_resumes_exactly():
 
 @case
 def diloco_resumes_exactly_from_sharded_files():
-    check_resume("diloco", DILOCO, fsdp_config=SHARDED)
+    check_resume("diloco", {"synchronizer": "lean_diloco"}, fsdp_config=SHARDED)
 
 
 @case
