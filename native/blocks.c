@@ -346,6 +346,7 @@ INLINE void pack_bits(const float *restrict x, float gain, uint8_t *restrict mes
     if (decoded) unpack_bits(bytes, nonzero, float_of_bf16(scale), decoded);
 }
 
+/* `left` may be `values` itself. */
 INLINE void mt_pack_bits_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
                              const float *values, float *left, float gain)
 {
@@ -359,7 +360,7 @@ INLINE void mt_pack_bits_any(uint8_t *messages, int64_t rows, int64_t stride, in
             if (left) prefetch(left + row * count, count, block);
             pack_bits(x, gain, messages, blocks, block, left ? decoded : NULL);
             if (!left) continue;
-            float *restrict into = left + row * count + BLOCK * block;
+            float *into = left + row * count + BLOCK * block;
             const int64_t length = least(BLOCK, count - BLOCK * block);
             for (int64_t i = 0; i < length; i++) into[i] = x[i] - decoded[i];
         }

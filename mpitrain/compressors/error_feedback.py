@@ -11,6 +11,7 @@ Methods do not communicate unless they say so.
 
 from collections import ChainMap, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -18,8 +19,9 @@ from torch import Tensor
 
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
+from mpitrain.compressors.int8_blocks import Int8Blocks
 from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, traits_of
-from mpitrain.compressors.sign_bits import talk_with_residual
+from mpitrain.compressors.sign_bits import Int1, talk_with_residual
 from mpitrain.compressors.sweeps import sweep
 from mpitrain.errors import ResultWarning
 from mpitrain.utils import flatten
@@ -53,6 +55,25 @@ class Spans(NamedTuple):
     residual: Tensor  # receives the next one
     decay: float = 1.0  # by which `previous` is still to be multiplied
 
+    @property
+    def tensors(self) -> list[Tensor]:
+        return [self.previous, self.residual]
+
+
+class NarrowSpans(NamedTuple):
+    """The residuals of the values in one exchange, in 8 bits. They are overwritten."""
+
+    blocks: Sequence[Int8Blocks]  # of each segment
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        return [tensor for blocks in self.blocks for tensor in blocks]
+
+
+def needs_residual_memory(compressor: Compressor) -> bool:
+    """Say whether an exchange with `NarrowSpans` holds a float copy of them until it ends."""
+    return compressor.feedback and type(compressor) is not Int1
+
 
 class ErrorFeedback:
     """Wraps an exchange: adds the previous residual to its input, and stores the new residual."""
@@ -66,12 +87,15 @@ class ErrorFeedback:
         exchange: Callable[..., ExchangeSteps],
         compressor: Compressor,
         values: Tensor,
-        spans: Spans,
+        spans: Spans | NarrowSpans,
         segments: Sequence[Segment],
         context: RankContext,
     ) -> ExchangeSteps:
         """Compress and average `values`. `spans` comes from `ResidualBuffer.take_spans`."""
-        (previous, residual, decay), step = spans, context.turn
+        if isinstance(spans, NarrowSpans):
+            yield from self._run_narrow(exchange, compressor, values, spans, segments, context)
+            return
+        previous, residual, decay = spans
         unused = [slice(segment.begin, segment.end) for segment in segments if not segment.used]
         postponed = [(where, previous[where] * decay) for where in unused]
         can_fuse = previous is residual and not unused and exchange == compressor.talk
@@ -83,6 +107,58 @@ class ErrorFeedback:
             sweep(_add_decayed, values, previous, decay, float(context.scale))
         for where in unused:  # the optimizer may skip this parameter, which would lose its residual
             values[where] = 0
+        yield from self._watch(exchange, compressor, values, residual, segments, context)
+        if context.scale != 1:
+            residual.div_(context.scale)
+        for where, rest in postponed:
+            residual[where].add_(rest)
+
+    def _run_narrow(
+        self,
+        exchange: Callable[..., ExchangeSteps],
+        compressor: Compressor,
+        values: Tensor,
+        spans: NarrowSpans,
+        segments: Sequence[Segment],
+        context: RankContext,
+    ) -> ExchangeSteps:
+        pairs, scale = list(zip(segments, spans.blocks, strict=True)), float(context.scale)
+
+        def store(residual: Tensor) -> None:
+            for segment, blocks in pairs:
+                own = residual[segment.begin : segment.end]
+                if not segment.used:
+                    sweep(_add_blocks, None, own, blocks, scale)
+                sweep(_store_blocks, None, own, blocks, 1 / scale)
+
+        for segment, blocks in pairs:
+            if segment.used:
+                sweep(_add_blocks, None, values[segment.begin : segment.end], blocks, scale)
+            else:  # its residual waits, as in `run`
+                values[segment.begin : segment.end] = 0
+        if needs_residual_memory(compressor):
+            residual = torch.zeros_like(values)
+            yield from self._watch(exchange, compressor, values, residual, segments, context)
+            store(residual)
+            return
+        # Once `Int1` has encoded the values, their memory is free until it decodes the mean.
+        steps = exchange(compressor, values, values, segments, context)
+        all_gather = steps.send((yield next(steps)))
+        store(values)
+        with suppress(StopIteration):
+            steps.send((yield all_gather))
+
+    def _watch(
+        self,
+        exchange: Callable[..., ExchangeSteps],
+        compressor: Compressor,
+        values: Tensor,
+        residual: Tensor,
+        segments: Sequence[Segment],
+        context: RankContext,
+    ) -> ExchangeSteps:
+        """Run `exchange`, and in some steps see whether the residual grows."""
+        step = context.turn
         check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
         check = check and not traits_of(compressor).bounded_residual
         norm = torch.linalg.vector_norm(values) if check else None
@@ -91,10 +167,6 @@ class ErrorFeedback:
             self._check_earlier_steps(context)
             norms = torch.stack([norm, torch.linalg.vector_norm(residual)])
             self._unread.append((step, compressor, HostCopy(norms)))
-        if context.scale != 1:
-            residual.div_(context.scale)
-        for where, rest in postponed:
-            residual[where].add_(rest)
 
     def _check_earlier_steps(self, context: RankContext) -> None:
         """Reading the norms of the current step would make the host wait for a GPU."""
@@ -122,6 +194,16 @@ class ErrorFeedback:
 def _add_decayed(values: Tensor, residual: Tensor, decay: float, scale: float) -> None:
     residual.mul_(decay)
     values.add_(residual, alpha=scale)
+
+
+def _add_blocks(none: None, values: Tensor, blocks: Int8Blocks, factor: float) -> None:
+    for where, chunk in blocks.chunks():
+        values[where].add_(chunk.decode().mul_(factor))
+
+
+def _store_blocks(none: None, values: Tensor, blocks: Int8Blocks, factor: float) -> None:
+    for where, chunk in blocks.chunks():
+        chunk.encode(values[where] * factor)
 
 
 def has_feedback(kind: Kind) -> bool:
@@ -188,7 +270,7 @@ class ResidualBuffer:
             return pending if finite else committed, pending
         return torch.where(finite, pending, committed), pending
 
-    def take_spans(self, kind: Kind, span: Tensor) -> Spans:
+    def take_spans(self, kind: Kind, span: Tensor) -> Spans | NarrowSpans:
         """Return `spans` for an exchange, which overwrites them and so can apply their decay."""
         where, undecayed = self._locate(kind, span), self._undecayed.get(kind, [])
         for i, around in enumerate(() if self.accumulating else undecayed):
@@ -302,7 +384,7 @@ class ResidualBuffer:
             tensors |= {names[index]: tensor for index, tensor in self._loaded.items()}
             counts_steps = self.steps != 0
         else:
-            tensors |= {names[i]: self._read(i, x).contiguous() for i, x in self._views().items()}
+            tensors |= {names[i]: x.contiguous() for i, x in self._read_all().items()}
             counts_steps = any(k != "flags" and k[2] is not None for k in self._layout.flats)
         if tensors or counts_steps:
             tensors[STEPS_KEY] = torch.tensor(self.steps)
@@ -321,7 +403,7 @@ class ResidualBuffer:
 
     def release(self) -> dict[int, Tensor]:
         """Reset the buffer and return the residuals that it held, by parameter index."""
-        residuals = self._loaded | {i: self._read(i, view) for i, view in self._views().items()}
+        residuals = self._loaded | self._read_all()
         self.clear()
         self.load_state_dict((), {})
         return residuals
@@ -333,7 +415,7 @@ class ResidualBuffer:
         self._loaded, self.unsent, self._passes = {}, {}, 0
 
     def _reallocate(self, layout: GradientLayout) -> None:
-        self._loaded |= {i: self._read(i, view, "cpu") for i, view in self._views().items()}
+        self._loaded |= self._read_all("cpu")
         counts = self._place_shards(layout)
         self._committed = {
             kind: torch.zeros_like(
@@ -371,6 +453,9 @@ class ResidualBuffer:
             shape = self._pieces[index][0].view.shape if index in self._pieces else view.shape
             if index in loaded and loaded[index].shape == shape:
                 self._write(index, view, loaded.pop(index))
+
+    def _read_all(self, device: str | None = None) -> dict[int, Tensor]:
+        return {index: self._read(index, view, device) for index, view in self._views().items()}
 
     def _read(self, index: int, view: Tensor, device: str | None = None) -> Tensor:
         """Return a parameter's whole residual: its `view`, or a new tensor if that is a piece."""

@@ -24,7 +24,13 @@ from weakref import WeakKeyDictionary
 
 from torch import Tensor
 
-from mpitrain.compressors.error_feedback import ErrorFeedback, Shard, Spans, has_feedback
+from mpitrain.compressors.error_feedback import (
+    ErrorFeedback,
+    NarrowSpans,
+    Shard,
+    Spans,
+    has_feedback,
+)
 from mpitrain.compressors.exchange import chunk_bounds, gathered, two_step
 from mpitrain.compressors.pipeline import IDLE, CommPhase, phase_of
 from mpitrain.compressors.protocol import (
@@ -111,7 +117,7 @@ class Hierarchy:
         self,
         compressor: Compressor,
         values: Tensor,
-        spans: Spans | None,
+        spans: Spans | NarrowSpans | None,
         segments: Segments,
         ctx: RankContext,
         bounds: tuple[int, ...] | None,
@@ -146,7 +152,7 @@ class Hierarchy:
         self,
         compressor: Compressor,
         shard: Tensor,
-        spans: Spans | None,
+        spans: Spans | NarrowSpans | None,
         segments: Segments,
         ctx: RankContext,
         feedback: ErrorFeedback,
@@ -159,8 +165,8 @@ class Hierarchy:
             s if s.used else replace(s, used=bool(shard[s.begin : s.end].any())) for s in segments
         ]
 
-        def talk(*args: Any) -> ExchangeSteps:
-            return compressor.talk(compressor, shard, spans[1], segments, node_ctx)
+        def talk(_: Compressor, values: Tensor, residual: Tensor, *rest: Any) -> ExchangeSteps:
+            return compressor.talk(compressor, values, residual, segments, node_ctx)
 
         storage_ctx = ctx._replace(scale=ctx.scale * self.node_count / ctx.size)
         return feedback.run(talk, compressor, shard, spans, segments, storage_ctx)

@@ -104,6 +104,8 @@ class ScaledSigns(SignBits):
     The owner of a chunk does not send its own values for it, so it adds them unrounded. Its
     residual there is thus free to hold the error of the average: the server error of 1-bit Adam.
     The average is clipped to [-limit, limit] before it is encoded, and the excess is dropped.
+
+    The residual may be `values` itself. It is then complete, and still there, at the all-gather.
     """
 
     limit: float = torch.inf
@@ -142,7 +144,8 @@ class ScaledSigns(SignBits):
         """Encode the mean of the `received` rows and of the owner's `residual`, and renew that."""
         if residual is not None and self._try_mean_kernel(received, residual, message):
             return
-        mean, size = scratch, len(received)
+        size = len(received)
+        mean = scratch if residual is None else torch.empty_like(scratch)  # it may be `residual`
         average_rows(self, received, mean)
         if residual is not None:
             mean.add_(residual, alpha=1 / size).clamp_(-self.limit, self.limit)

@@ -2,8 +2,9 @@
 
 The function `_name` has the kernels `mt_name` in native/sweeps.c and `name` in `triton_kernels`,
 with the same bits. Its first two arguments are tensors of one shape, of which the first may be
-None. The others are flat tensors of as many elements, None, floats or booleans. The kernels take
-plain float32 tensors, and bfloat16 for the first; for all others the function itself runs.
+None. The others are flat tensors or `Int8Blocks` of as many elements, None, floats or booleans.
+The kernels take plain float32 tensors, and bfloat16 for the first; for all others the function
+itself runs. A kernel gets `Int8Blocks` as two arrays.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,8 +14,9 @@ import torch
 from torch import Tensor
 
 from mpitrain.compressors import fused, native
+from mpitrain.compressors.int8_blocks import Int8Blocks
 
-Argument = Tensor | float | bool | None
+Argument = Tensor | Int8Blocks | float | bool | None
 
 
 @torch.no_grad()
@@ -64,10 +66,14 @@ def _try_kernel(function: Callable[..., None], arguments: Sequence[Any]) -> bool
         return is_usable
     if second.is_cpu and (kernel := native.fma_kernel(f"mt_{name}")):
         is_bf16 = first is not None and first.dtype == torch.bfloat16
-        values = (x.data_ptr() if isinstance(x, Tensor) else x for x in arguments)
+        values = (x.data_ptr() if isinstance(x, Tensor) else x for x in _unpacked(arguments))
         kernel(second.numel(), is_bf16, *values)
         return True
     return False
+
+
+def _unpacked(arguments: Sequence[Any]) -> list[Any]:
+    return [each for x in arguments for each in (x if isinstance(x, Int8Blocks) else [x])]
 
 
 def _has_triton_kernel(function: Callable[..., None], name: str, arguments: Sequence[Any]) -> bool:
@@ -79,7 +85,7 @@ def _has_triton_kernel(function: Callable[..., None], name: str, arguments: Sequ
         actual, expected = _samples(kinds, device), _samples(kinds, device)
         _launch(name, actual)
         function(*expected)
-        for pair in zip(actual, expected, strict=True):
+        for pair in zip(_unpacked(actual), _unpacked(expected), strict=True):
             if isinstance(pair[0], Tensor):
                 fused.expect_equal(name, *pair)
 
@@ -87,7 +93,9 @@ def _has_triton_kernel(function: Callable[..., None], name: str, arguments: Sequ
     return 0 < count <= fused.MAX_COUNT and fused.check_once(key, name, device, compare)
 
 
-def _kind_of(option: float | bool | None) -> object:
+def _kind_of(option: Int8Blocks | float | bool | None) -> object:
+    if isinstance(option, Int8Blocks):
+        return Int8Blocks
     return float if isinstance(option, float) else option
 
 
@@ -97,6 +105,8 @@ def _samples(kinds: Sequence[object], device: torch.device) -> list[Any]:
     for position, kind in enumerate(kinds):
         if isinstance(kind, torch.dtype):
             samples.append(fused.sample().roll(position).to(device, kind))
+        elif kind is Int8Blocks:
+            samples.append(Int8Blocks.of(fused.sample().roll(position).to(device)))
         else:
             samples.append(0.9**position if kind is float else kind)
     return samples
@@ -104,4 +114,4 @@ def _samples(kinds: Sequence[object], device: torch.device) -> list[Any]:
 
 def _launch(name: str, arguments: Sequence[Any]) -> None:
     count = arguments[1].numel()
-    fused.launch(name, -(-count // fused.BLOCK), arguments[1], (count, *arguments))
+    fused.launch(name, -(-count // fused.BLOCK), arguments[1], (count, *_unpacked(arguments)))

@@ -14,7 +14,7 @@ from typing import Any
 import triton
 import triton.language as tl
 
-from mpitrain.compressors import fused, quantizers, sign_bits
+from mpitrain.compressors import fused, int8_blocks, quantizers, sign_bits
 
 BLOCK = tl.constexpr(fused.BLOCK)
 LENGTH = tl.constexpr(quantizers.Rule.LENGTH.value)
@@ -23,6 +23,7 @@ ONE = tl.constexpr(quantizers.Rule.ONE.value)
 GROUPS = tl.constexpr(sign_bits.GROUPS)
 GROUP = tl.constexpr(sign_bits.GROUP)
 GAIN = tl.constexpr(sign_bits.Int1.gain)
+MIN_EXPONENT = tl.constexpr(int8_blocks.MIN_EXPONENT)
 
 
 def _kernel(function: Any) -> Any:
@@ -165,6 +166,78 @@ def add_decayed(
     tl.store(residual + index, decayed, mask)
     x = _add(_widen(tl.load(values + index, mask)), decayed, scale)
     tl.store(values + index, _narrow(x, values.dtype.element_ty), mask)
+
+
+@_kernel
+def add_blocks(
+    count: tl.int64,
+    none: None,
+    values: tl.tensor,
+    codes: tl.tensor,
+    scales: tl.tensor,
+    factor: tl.float32,
+) -> None:
+    index, mask = _elements(count)
+    x = tl.load(values + index, mask) + _load_int8(codes, scales, index, mask) * factor
+    tl.store(values + index, x, mask)
+
+
+@_kernel
+def store_blocks(
+    count: tl.int64,
+    none: None,
+    values: tl.tensor,
+    codes: tl.tensor,
+    scales: tl.tensor,
+    factor: tl.float32,
+) -> None:
+    index, mask = _elements(count)
+    _store_int8(codes, scales, index, mask, tl.load(values + index, mask) * factor)
+
+
+@_kernel
+def narrow_outer_step(
+    count: tl.int64,
+    param: tl.tensor,  # or None
+    buffer: tl.tensor,
+    codes: tl.tensor,
+    scales: tl.tensor,
+    gain: tl.float32,
+    lr: tl.float32,
+    momentum: tl.float32,
+    NESTEROV: tl.constexpr,
+) -> None:
+    index, mask = _elements(count)
+    delta = tl.load(buffer + index, mask) * gain
+    v = _load_int8(codes, scales, index, mask) * momentum + delta
+    _store_int8(codes, scales, index, mask, v)
+    x = (v * momentum + delta if NESTEROV else v) * lr
+    if param is not None:
+        moved = _narrow(_widen(tl.load(param + index, mask)) + x, param.dtype.element_ty)
+        tl.store(param + index, moved, mask)
+        x = _widen(moved)
+    tl.store(buffer + index, x, mask)
+
+
+@triton.jit
+def _load_int8(codes: tl.tensor, scales: tl.tensor, index: tl.tensor, mask: tl.tensor) -> tl.tensor:
+    return tl.load(codes + index, mask).to(tl.float32) * tl.load(scales + tl.program_id(0))
+
+
+@triton.jit
+def _store_int8(
+    codes: tl.tensor, scales: tl.tensor, index: tl.tensor, mask: tl.tensor, x: tl.tensor
+) -> None:
+    """See `Int8Blocks.encode`."""
+    largest = tl.max(tl.where(mask, x.to(tl.int32, bitcast=True) >> 23 & 255, 0), 0)
+    exponent = tl.maximum(largest - 6, MIN_EXPONENT)
+    scaled = x * (254 - exponent << 23).to(tl.float32, bitcast=True)
+    nearest = (scaled + 12582912.0).to(tl.int32, bitcast=True) - 0x4B400000
+    limit = tl.where(tl.abs(scaled) < 2, (tl.abs(scaled) >= 1).to(tl.int32), 127)
+    integers = tl.where(largest < 255, tl.maximum(tl.minimum(nearest, limit), -limit), 0)
+    tl.store(codes + index, integers.to(tl.int8), mask)
+    bits = tl.where(largest < 255, exponent << 23, 0x7FC00000)
+    tl.store(scales + tl.program_id(0), bits.to(tl.float32, bitcast=True))
 
 
 @triton.jit

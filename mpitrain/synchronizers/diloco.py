@@ -17,7 +17,7 @@ from mpitrain.synchronizers.divided.state import DividedMomentum
 from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
-from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentum
+from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentum, Velocity
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
 from mpitrain.synchronizers.local_steps.shards import Shards
 from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
@@ -125,14 +125,17 @@ def _shards_momentum(options: DiLoCo, tools: Tools) -> bool:
 class OuterSGD(OuterUpdate):
     """For the mean delta d: v = momentum * v + d, and the step is lr * (d + momentum * v)."""
 
+    narrow_momentum = False  # v is stored in 8 bits
+
     def __init__(self, options: DiLoCo, tools: Tools, division: NodeDivision | None = None) -> None:
         super().__init__(division)
         self._options = options
         self._shards = Shards(tools) if _shards_momentum(options, tools) else None
+        comm, narrow = metered(tools.comm, tools.meter), self.narrow_momentum
         self._velocity: OuterMomentum | DividedMomentum = (
-            DividedMomentum(division)
+            DividedMomentum(division, narrow)
             if division
-            else OuterMomentum(tools.params, metered(tools.comm, tools.meter), self._shards)
+            else OuterMomentum(tools.params, comm, self._shards, narrow)
         )
         if options.momentum:
             tools.register_state(KIND, self._velocity)
@@ -183,11 +186,13 @@ class OuterSGD(OuterUpdate):
         self._shards.all_gather(replica.flats, "outer step")
         return [OuterStep()] * len(slots)
 
-    def _step_of(self, param: Tensor, delta: Tensor, velocity: Tensor | None) -> OuterStep:
+    def _step_of(self, param: Tensor, delta: Tensor, velocity: Velocity | None) -> OuterStep:
         """A frozen parameter takes the mean delta as it is, while its momentum goes on."""
         options = self._options
         if param.requires_grad:
             return OuterStep(options.lr, options.momentum, options.nesterov, velocity)
-        if velocity is not None:
+        if isinstance(velocity, Tensor):
             torch.add(flat_view(delta), velocity, alpha=options.momentum, out=velocity)
+        elif velocity is not None:
+            OuterStep(momentum=options.momentum, velocity=velocity).compute(delta.clone())
         return OuterStep()

@@ -9,13 +9,14 @@ from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.inner.inner_settings import InnerSettings, check_known, update_rule
 from mpitrain.synchronizers.lean.averaging import LeanAveraging
+from mpitrain.synchronizers.lean.narrow_update import NarrowUpdate
 from mpitrain.synchronizers.lean.noise import NoiseEstimate
 from mpitrain.synchronizers.lean.saves import LeanSaves
 from mpitrain.synchronizers.lean.settings import LeanSettings
 from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.replica import Replica
-from mpitrain.synchronizers.one_bit_diloco import OUTER, OneBitUpdate
+from mpitrain.synchronizers.one_bit_diloco import OUTER
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.utils.optimizer_list import check_not_zero, state_holders
 
@@ -92,7 +93,7 @@ class LeanDiLoCo:
         return rounds
 
 
-class LeanUpdate(OneBitUpdate):
+class LeanUpdate(NarrowUpdate):
     """The outer step, at the rates of `settings`."""
 
     def __init__(self, tools: Tools, overlap: bool, settings: LeanSettings) -> None:

@@ -63,7 +63,7 @@ class Tools(NamedTuple):
     buffers: Buffers  # synchronizes the model's buffers
     meter: Meter  # counts the bytes sent
     feed: Callable[[bool], None]  # turns the gradient all-reduce in backward on or off
-    carry: Callable[[], CompressedTransport]  # creates a transport for parameter deltas
+    carry: Callable[..., CompressedTransport]  # creates one for deltas; optionally with `residuals`
     keep: Callable[[str, NamedState], None]  # adds per-parameter state to checkpoints, by name
     lane: Callable[[str], Channel]  # creates a channel; collective
     companions: SchedulerSync  # the schedulers and the GradScaler
@@ -86,7 +86,7 @@ class Tools(NamedTuple):
         return self.feed
 
     @property
-    def new_transport(self) -> Callable[[], CompressedTransport]:
+    def new_transport(self) -> Callable[..., CompressedTransport]:
         return self.carry
 
     @property

@@ -16,7 +16,7 @@ import torch
 
 from mpitrain import compressors
 from mpitrain.comm.metered import MeteredComm, metered, metered_channel, reduces_by_node
-from mpitrain.compressors import Compressor
+from mpitrain.compressors import Compressor, ResidualBuffer
 from mpitrain.compressors.cast import Auto
 from mpitrain.compressors.compat import context_type
 from mpitrain.compressors.hierarchical import (
@@ -299,14 +299,17 @@ class Strategy:
         return channel
 
     def _new_transport(
-        self, scale: Callable[[], float], hierarchy: Hierarchy | None
+        self,
+        scale: Callable[[], float],
+        hierarchy: Hierarchy | None,
+        residuals: ResidualBuffer | None = None,
     ) -> CompressedTransport:
         fixed_order = getattr(self._comm, "reproducible", False)
         context = context_type(self.codecs.values())
         rank = context(self._comm.rank, self._comm.size, reproducible=fixed_order)
         codec = dominant_compressor(self.codecs, self._params)
         transport = CompressedTransport(
-            self._dense, self._pipeline, rank, codec, self._meter, scale, hierarchy
+            self._dense, self._pipeline, rank, codec, self._meter, scale, hierarchy, residuals
         )
         transport.residuals.in_place = bool(self._dtensors)  # a sharded model is short of memory
         if self.over_nccl:  # a process group runs the exchange in the caller's thread
@@ -336,10 +339,10 @@ class Strategy:
         )
         return self.state.division
 
-    def _lend_transport(self) -> CompressedTransport:
+    def _lend_transport(self, residuals: ResidualBuffer | None = None) -> CompressedTransport:
         """Return a transport for the synchronizer's parameter deltas or delayed gradients."""
         hierarchy = self._hierarchy and replace(self._hierarchy, blocking=True)
-        transport = self._new_transport(lambda: 1.0, hierarchy)
+        transport = self._new_transport(lambda: 1.0, hierarchy, residuals)
         if self._own_codec is not None:
             self.state.register(CODEC, transport.residuals)
         elif not self._sends_gradients:

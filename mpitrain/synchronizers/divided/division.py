@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import Embedding, EmbeddingBag, Module
 
-from mpitrain.compressors import Compressor, traits_of
+from mpitrain.compressors import Compressor, ResidualBuffer, traits_of
 from mpitrain.compressors.hierarchical import Hierarchy, node_split
 from mpitrain.compressors.stats import Meter
 from mpitrain.synchronizers.divided.layout import Cut, ShardLayout
@@ -57,7 +57,7 @@ class NodeDivision:
     params: Sequence[Tensor]
     codecs: Mapping[int, Compressor]
     meter: Meter
-    new_transport: Callable[[], CompressedTransport]  # with `hierarchy`
+    new_transport: Callable[[ResidualBuffer], CompressedTransport]  # with `hierarchy`
     keeps_pieces: bool = False  # for `Checkpoints`, which needs no whole tensors
     weights_differ: bool = False  # between the ranks of this node; see `compare_weights`
     layouts: list[ShardLayout] = field(default_factory=list)  # of each fragment

@@ -11,6 +11,7 @@ Whole and partial tensors load on any nodes, and without a division.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from math import hypot
 from typing import Any
 
 import torch
@@ -20,7 +21,14 @@ from mpitrain.comm.metered import metered
 from mpitrain.compressors.error_feedback import STEPS_KEY, ResidualBuffer
 from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.layout import Cut
-from mpitrain.synchronizers.local_steps.outer_momentum import OWNER_KEY, Pieces, is_own_part
+from mpitrain.synchronizers.local_steps.outer_momentum import (
+    OWNER_KEY,
+    Pieces,
+    Velocity,
+    is_own_part,
+    to_tensor,
+    to_velocity,
+)
 from mpitrain.utils import flatten
 from mpitrain.utils.pieces import StoredTensor, TensorPiece
 
@@ -42,7 +50,7 @@ class DividedState(ABC):
 
     @abstractmethod
     def _get_pieces(self) -> Tensors:
-        """Return the stored pieces themselves."""
+        """Return the stored pieces themselves, or copies of those that have 8 bits."""
 
     @abstractmethod
     def _set_pieces(self, pieces: Tensors) -> None:
@@ -148,17 +156,21 @@ class DividedState(ABC):
 
 
 class DividedMomentum(DividedState):
-    """The outer momentum, which is equal on all nodes. It starts as zeros."""
+    """The outer momentum, which is equal on all nodes. It starts as zeros.
 
-    def __init__(self, division: NodeDivision) -> None:
+    For `narrow`, see `OuterMomentum`.
+    """
+
+    def __init__(self, division: NodeDivision, narrow: bool = False) -> None:
         super().__init__(division)
-        self._pieces: Tensors = {}
+        self._narrow = narrow
+        self._pieces: dict[int, Velocity] = {}
 
     def _get_pieces(self) -> Tensors:
-        return self._pieces
+        return {index: to_tensor(piece) for index, piece in self._pieces.items()}
 
     def _set_pieces(self, pieces: Tensors) -> None:
-        self._pieces = pieces
+        self._pieces = {index: to_velocity(x, self._narrow) for index, x in pieces.items()}
 
     def _sum_partial(self, flat: Tensor) -> None:
         metered(self._division.comm, self._division.meter).all_reduce(flat, op="sum")
@@ -167,9 +179,8 @@ class DividedMomentum(DividedState):
         for index in (index for index in order if index not in self._pieces):
             cut = self._cuts[index]
             own = cut.piece(self._division.rank)
-            self._pieces[index] = torch.zeros(
-                own.stop - own.start, dtype=cut.dtype, device=self._division.device
-            )
+            zeros = torch.zeros(own.stop - own.start, dtype=cut.dtype, device=self._division.device)
+            self._pieces[index] = to_velocity(zeros, self._narrow)
 
     def pieces(self, order: Sequence[int]) -> list[Pieces]:
         """Return this rank's piece of each parameter, as `OuterMomentum.pieces` does."""
@@ -208,7 +219,7 @@ class DividedResiduals(DividedState):
         by_key = {self._keys[index]: piece for index, piece in pieces.items()}
         for number, buffer in enumerate(self._buffers):
             steps = buffer.steps
-            buffer.release()
+            buffer.clear()
             if self._cuts:
                 buffer.load_state_dict(self._keys, by_key)
                 buffer.begin(self._division.layouts[number].without_memory, adds=False)
@@ -238,8 +249,8 @@ class DividedResiduals(DividedState):
         self._partial, self.is_equal_on_all_nodes = False, True
 
     def norm(self) -> float:
-        tensors = {**self._whole, **self._get_pieces()}.values()
-        return flatten.norm(tensor.reshape(-1) for tensor in tensors)
+        whole = (x.reshape(-1) for index, x in self._whole.items() if index not in self._cuts)
+        return hypot(flatten.norm(whole), *(buffer.norm() for buffer in self._buffers))
 
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over all ranks, with one bucket at a time whole. Collective."""

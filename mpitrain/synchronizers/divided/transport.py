@@ -4,11 +4,11 @@ A compressed shard goes straight to the peers. A dense bucket is made whole for 
 all ranks, whose order of summation would otherwise change.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
-from mpitrain.compressors import Compressor
+from mpitrain.compressors import Compressor, ResidualBuffer
 from mpitrain.compressors.fused import divide_
 from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.divided.division import NodeDivision
@@ -81,15 +81,15 @@ class DividedTransport:
 
 def new_transports(
     division: NodeDivision,
-    count: int,
+    buffers: Sequence[ResidualBuffer],
     blocking: bool,
     register_state: Callable[[str, NamedState], None],
 ) -> list[DividedTransport]:
-    """Return a transport for each of `count` fragments, and register their residuals."""
-    transports = [division.new_transport() for _ in range(count)]
+    """Return a transport for each fragment's residuals in `buffers`, and register these."""
+    transports = [division.new_transport(buffer) for buffer in buffers]
     for transport in transports:
         transport.residuals.in_place = True  # an exchange of deltas is never rolled back
-    state = DividedResiduals(division, [transport.residuals for transport in transports])
+    state = DividedResiduals(division, buffers)
     register_state("moves", state)
     return [DividedTransport(division, transport, state, blocking) for transport in transports]
 

@@ -17,6 +17,7 @@ import torch
 
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.comm.replicas import average_tensors, compare
+from mpitrain.compressors.error_feedback import ResidualBuffer, has_feedback
 from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.replica import DividedReplica
 from mpitrain.synchronizers.divided.transport import new_transports
@@ -114,6 +115,10 @@ class OuterUpdate:
 
     def __init__(self, division: NodeDivision | None = None) -> None:
         self.division = division
+
+    def new_residuals(self) -> ResidualBuffer:
+        """Return the store for one fragment's residuals."""
+        return ResidualBuffer(has_feedback)
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:
         """Expect fragments with these parameter indices, which may have no memory yet. Local."""
@@ -227,10 +232,11 @@ class Averaging(LocalMethod):
         self._blocking = parts == 1 and not delay  # the whole model is averaged at once
         self._in_place = not callable(outer) and outer.synchronizes and not delay
         self._division = division = self._outer.division
+        buffers = [self._outer.new_residuals() for _ in range(parts)]
         self._transports: Sequence[Any] = (
-            new_transports(division, parts, not delay, tools.register_state)
+            new_transports(division, buffers, not delay, tools.register_state)
             if division
-            else [tools.new_transport() for _ in range(parts)]
+            else [tools.new_transport(buffer) for buffer in buffers]
         )
         self._fragments: list[Fragment] = []
         self._rounds = self._age = 0  # the age is the steps of the current round
@@ -289,7 +295,7 @@ class Averaging(LocalMethod):
         for fragment in self._fragments:
             residuals = fragment.transport.residuals
             if fragment in changed:
-                residuals.release()
+                residuals.clear()
                 residuals.load_state_dict(names, state)
             residuals.in_place = True  # an exchange of deltas is never rolled back
             residuals.begin(fragment.replica.arena, adds=False)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from mpitrain.compressors.int8_blocks import Int8Blocks
 from mpitrain.compressors.sweeps import sweep
 from mpitrain.gradients.arena import flat_view
 
@@ -23,11 +24,12 @@ class OuterStep(NamedTuple):
     lr: float = 1.0
     momentum: float = 0.0
     nesterov: bool = True
-    velocity: Tensor | None = None  # flat, in the delta's order in memory; None without momentum
+    velocity: Tensor | Int8Blocks | None = None  # flat, in the delta's order in memory
+    gain: float = 1.0  # by which d is multiplied first
 
     def compute(self, delta: Tensor) -> None:
         """Update v = momentum * v + d, and replace d by lr * (d + momentum * v), or by lr * v."""
-        if self.velocity is not None or self.lr != 1:
+        if self.velocity is not None or self.lr != 1 or self.gain != 1:
             _take(self, None, delta)
 
 
@@ -43,6 +45,11 @@ def step_and_write_back(param: Tensor, buffer: Tensor, step: OuterStep) -> None:
 
 def _take(step: OuterStep, param: Tensor | None, buffer: Tensor) -> None:
     options = float(step.lr), float(step.momentum), bool(step.nesterov)
+    if isinstance(step.velocity, Int8Blocks):
+        sweep(_narrow_outer_step, param, buffer, step.velocity, float(step.gain), *options)
+        return
+    if step.gain != 1:
+        buffer.mul_(step.gain)
     sweep(_outer_step, param, buffer, step.velocity, *options)
 
 
@@ -73,6 +80,24 @@ def _outer_step(
     if param is not None:
         param.add_(buffer)
         buffer.copy_(param)
+
+
+def _narrow_outer_step(
+    param: Tensor | None,
+    buffer: Tensor,
+    velocity: Int8Blocks,
+    gain: float,
+    lr: float,
+    momentum: float,
+    nesterov: bool,
+) -> None:
+    """The step uses the new velocity before it is rounded. No product is fused with a sum."""
+    for where, chunk in velocity.chunks():
+        delta = flat_view(buffer)[where].mul_(gain)
+        new = chunk.decode().mul_(momentum).add_(delta)
+        chunk.encode(new)
+        delta.copy_(new.mul_(momentum).add_(delta) if nesterov else new)
+    _outer_step(param, buffer, None, lr, momentum, nesterov)
 
 
 def _in_cache(tensor: Tensor) -> Sequence[Tensor]:

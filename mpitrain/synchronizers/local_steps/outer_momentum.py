@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from mpitrain.compressors.int8_blocks import Int8Blocks
 from mpitrain.gradients.arena import flat_view, view_like
 from mpitrain.synchronizers.local_steps.replica import Replica, wide_dtype
 from mpitrain.synchronizers.local_steps.shards import Shards
@@ -23,14 +24,20 @@ from mpitrain.utils.protocols import Comm
 
 KIND = "outer momentum"  # its name in checkpoints
 OWNER_KEY = ":owner"  # stored with partial tensors: [rank, size], and in `divided` the node
-Pieces = list[tuple[slice, Tensor]]  # elements of a parameter in memory order, and their momentum
+Velocity = Tensor | Int8Blocks  # flat
+Pieces = list[tuple[slice, Velocity]]  # elements of a parameter in memory order, and their momentum
 
 
 class OuterMomentum:
-    """It starts as zeros. Without `shards`, a rank's pieces are the whole parameters."""
+    """It starts as zeros. Without `shards`, a rank's pieces are the whole parameters.
 
-    def __init__(self, params: Sequence[Tensor], comm: Comm, shards: Shards | None) -> None:
-        self._params, self._comm, self._shards = params, comm, shards
+    If `narrow`, float32 pieces are stored in 8 bits, and state dicts have them in bfloat16.
+    """
+
+    def __init__(
+        self, params: Sequence[Tensor], comm: Comm, shards: Shards | None, narrow: bool = False
+    ) -> None:
+        self._params, self._comm, self._shards, self._narrow = params, comm, shards, narrow
         self._tensors: dict[int, Tensor] = {}  # by parameter index
         self._partial = False  # whether `_tensors` are
         self._pieces: dict[int, Pieces] = {}
@@ -54,7 +61,8 @@ class OuterMomentum:
         if any(index not in self._pieces for index in order):
             slices = self._shards.slices(order) if self._shards else {}
             for index in (index for index in order if index not in self._pieces):
-                self._pieces[index] = self._cut(index, slices.get(index, [slice(None)]))
+                cut = self._cut(index, slices.get(index, [slice(None)]))
+                self._pieces[index] = [(where, to_velocity(x, self._narrow)) for where, x in cut]
         return [self._pieces[index] for index in order]
 
     def complete(self) -> None:
@@ -112,7 +120,7 @@ class OuterMomentum:
             self._tensors.update(zip(group, copies, strict=True))
 
     @torch.no_grad()
-    def _cut(self, index: int, slices: list[slice]) -> Pieces:
+    def _cut(self, index: int, slices: list[slice]) -> list[tuple[slice, Tensor]]:
         param, loaded = self._params[index], self._tensors.pop(index, None)
         if loaded is None or loaded.shape != param.shape:
             counts = (len(range(param.numel())[where]) for where in slices)
@@ -132,11 +140,20 @@ class OuterMomentum:
                 tensors[index] = self._zeros(index)
                 _write(pieces, tensors[index])
             else:
-                tensors[index] = view_like(pieces[0][1], 0, self._params[index])
+                tensors[index] = view_like(to_tensor(pieces[0][1]), 0, self._params[index])
         return tensors
 
     def _zeros(self, index: int) -> Tensor:
         return torch.zeros_like(self._params[index], dtype=wide_dtype(self._params[index]))
+
+
+def to_velocity(flat: Tensor, narrow: bool) -> Velocity:
+    return Int8Blocks.of(flat) if narrow and wide_dtype(flat) == torch.float32 else flat
+
+
+def to_tensor(velocity: Velocity) -> Tensor:
+    """Return the same values: the tensor itself, or a copy in bfloat16."""
+    return velocity.to(torch.bfloat16) if isinstance(velocity, Int8Blocks) else velocity
 
 
 def is_own_part(owner: Tensor, comm: Comm) -> bool:
@@ -147,4 +164,4 @@ def is_own_part(owner: Tensor, comm: Comm) -> bool:
 
 def _write(pieces: Pieces, target: Tensor) -> None:
     for where, values in pieces:
-        flat_view(target)[where].copy_(values)
+        flat_view(target)[where].copy_(to_tensor(values))

@@ -289,11 +289,21 @@ def multiply(flats: Flats, factor: float) -> None:
         flat.mul_(factor)
 
 
-def launch(transport: CompressedTransport, arena: Arena, parts: Iterable[Part]) -> None:
-    """Launch the all-reduce of `parts`, which are laid out like `arena`. Collective."""
+def launch(
+    transport: CompressedTransport,
+    arena: Arena,
+    parts: Iterable[Part],
+    is_sent_alone: Callable[[Part], bool] = lambda part: False,
+) -> None:
+    """Launch the all-reduce of `parts`, which are laid out like `arena`. Collective.
+
+    The exchange of a part that `is_sent_alone` ends before the next begins.
+    """
     transport.begin(arena, False)
     for part in parts:
         part.work = transport.start(part)
+        if is_sent_alone(part):
+            wait_for_transfer(part.work, block=False)
     transport.residuals.commit()
 
 

@@ -23,7 +23,7 @@ from mpitrain.compressors import (
     Segment,
 )
 from mpitrain.compressors.cast import is_active
-from mpitrain.compressors.error_feedback import ErrorFeedback, Spans, has_feedback
+from mpitrain.compressors.error_feedback import ErrorFeedback, NarrowSpans, Spans, has_feedback
 from mpitrain.compressors.exchange import (
     ACCUMULATION_DTYPES,
     all_gather,
@@ -51,7 +51,7 @@ MAX_IMBALANCE = 1.5  # longest chunk / mean chunk; all messages are as long as t
 class BucketState(NamedTuple):
     """What an exchange needs of its step, which may be over before the exchange runs."""
 
-    spans: Spans | None  # None without error feedback
+    spans: Spans | NarrowSpans | None  # None without error feedback
     segments: Sequence[Segment]
     context: RankContext
     bounds: tuple[int, ...] | None = None  # of the shards, if `spans` are those of one
@@ -75,9 +75,10 @@ class CompressedTransport:
         meter: Meter,
         scale: Callable[[], float] = lambda: 1.0,
         hierarchy: Hierarchy | None = None,
+        residuals: ResidualBuffer | None = None,
     ) -> None:
         self.algorithm = dense.algorithm
-        self.residuals = ResidualBuffer(has_feedback)
+        self.residuals = residuals or ResidualBuffer(has_feedback)
         self.side_stream = False  # whether NCCL runs each exchange of GPU tensors as a whole
         self._dense, self._pipeline, self._context = dense, pipeline, context
         self._probe_compressor, self._meter, self._scale = probe_compressor, meter, scale
@@ -203,8 +204,7 @@ class CompressedTransport:
         steps = self._reduce(compressor, span, state, hierarchy and hierarchy.direct)
         inference = torch.is_inference_mode_enabled()
         exchange = partial(run_whole, steps, channel.direct, self._meter, part.what, inference)
-        residuals = [state.spans.previous, state.spans.residual] if state.spans else []
-        tensors = [span, *residuals]
+        tensors = [span, *(state.spans.tensors if state.spans else ())]
         if hierarchy and hierarchy.divided:  # the ranks compare the first's length; shards differ
             tensors.insert(0, span[:0])
         return channel.enqueue(exchange, tensors, part.what)
