@@ -26,10 +26,12 @@ def test_each_fault_is_named_and_the_other_checks_still_run(environ, tmp_path):
         "own loop, dense": "FAIL wrong gradients: second.bias is",
         "own loop, int8": "FAIL wrong resume",
         "own loop, local steps": "PASS",
+        "own loop, lean_diloco": "PASS",
         "own loop, one_bit_diloco": "PASS",
         "ddp, dense": "PASS",
         "ddp, int8": "FAIL the gradients were not compressed",
         "ddp, local steps": "FAIL wrong gradients",
+        "ddp, lean_diloco": "FAIL wrong rounds",
         "ddp, one_bit_diloco": "FAIL wrong rounds",
         "fsdp2, dense": "FAIL hangs: no result after 120 s",
         "fsdp2, int8": "SKIP 'fsdp2, dense' has failed",
@@ -38,7 +40,7 @@ def test_each_fault_is_named_and_the_other_checks_still_run(environ, tmp_path):
         "training": f"FAIL the logs and stacks are in {folder}",
     }
     assert {check: lines[check][: len(start)] for check, start in expected.items()} == expected
-    assert re.search(r"with one_bit_diloco \d+\.\d\d x that", lines["step time"])
+    assert re.search(r"with lean_diloco \d+\.\d\d x that", lines["step time"])
     assert any("in hang" in path.read_text() for path in folder.glob("*/stack.1"))
 
 

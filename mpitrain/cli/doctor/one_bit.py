@@ -1,4 +1,4 @@
-"""Checks `one_bit_diloco` against a recurrence of plain numbers.
+"""Checks `lean_diloco` and `one_bit_diloco` against a recurrence of plain numbers.
 
 In a real model one rounding flips a sign, and the run then leaves any reference. Here a rank's
 gradient is a fixed pattern times a number, and each block of the pattern has a single magnitude.
@@ -25,6 +25,7 @@ LR, MOMENTUM = 0.5, 0.5
 # The recipe as it is documented, and not imported from the code under test.
 INNER_MOMENTUM, OUTER_MOMENTUM, RESIDUAL_DECAY, GAIN = 0.1, 0.75, 0.85, 1.25
 # A scale is truncated to bfloat16, by less than 2^-7, on the way to the owner and on the way back.
+# The residual makes up for most of that, which leaves room for lean_diloco's state in 8 bits.
 LIMIT = 2 * 2**-7
 
 
@@ -58,7 +59,7 @@ class Sender(NamedTuple):
     ranks: int
 
 
-def reference(senders: Counter[Sender], owner: Sender, steps: int) -> float:
+def reference(senders: Counter[Sender], owner: Sender, steps: int, method: str) -> float:
     """Return the factor of the pattern after `steps` steps, in a block that `owner` owns."""
     others = senders - Counter([owner])
     kinds, counts = [owner, *others], torch.tensor([1, *others.values()], dtype=torch.float64)
@@ -78,12 +79,14 @@ def reference(senders: Counter[Sender], owner: Sender, steps: int) -> float:
             residual[0] = mean - GAIN * mean
             velocity = OUTER_MOMENTUM * velocity + GAIN * mean
             weight += GAIN * mean + OUTER_MOMENTUM * velocity
-        if step == SAVE_STEP:  # a save averages both
+        if step == SAVE_STEP and method == "lean_diloco":  # its save clears both
+            inner, residual = torch.zeros_like(inner), torch.zeros_like(residual)
+        elif step == SAVE_STEP:  # a save averages both
             inner, residual = counts @ (shares * inner), shares * (counts @ residual)
     return weight
 
 
-def possible_results(nodes: Sequence[int], steps: int) -> Tensor:
+def possible_results(nodes: Sequence[int], steps: int, method: str) -> Tensor:
     """Return `reference` for each owner, with ranks as senders and with nodes as senders."""
     batches = map(training_loops.batch_of, range(training_loops.BATCHES))
     slopes = [float(slope_of(batch)) for batch in batches]
@@ -94,23 +97,23 @@ def possible_results(nodes: Sequence[int], steps: int) -> Tensor:
     results = []
     for groups in (by_rank, by_node.values()) if len(by_node) > 1 else (by_rank,):
         senders = Counter(Sender(sum(group) / len(group), len(group)) for group in groups)
-        results += [reference(senders, owner, steps) for owner in senders]
+        results += [reference(senders, owner, steps, method) for owner in senders]
     return torch.tensor(results, dtype=torch.float64)
 
 
-def check(comm: Any, loop: str, folder: Path) -> tuple[str, str]:
+def check(comm: Any, loop: str, method: str, folder: Path) -> tuple[str, str]:
     """Train, save, and resume in a model of another seed; return verdict and reason. Collective."""
     if comm.size == 1:
         return "SKIP", "one rank sends nothing"
     nodes = comm.nodes if loop == "own loop" else comm_of().nodes
     for seed, steps, fault in (0, SAVE_STEP, "wrong rounds"), (1, LAST_STEP, "wrong resume"):
         model = PatternModel(seed).to(comm.device)
-        stage = training_loops.Stage(comm, {"synchronizer": "one_bit_diloco"}, folder, steps)
+        stage = training_loops.Stage(comm, {"synchronizer": method}, folder, steps)
         training_loops.LOOPS[loop](stage, model)
         weight = model.weight.detach().cpu()
         if rank := training_loops.first_differing_rank(comm, [weight]):
             return "FAIL", f"{fault}: the weights of ranks 0 and {rank} differ"
-        ratios = (weight / pattern())[..., None] / possible_results(nodes, steps)
+        ratios = (weight / pattern())[..., None] / possible_results(nodes, steps, method)
         error = comm.broadcast_object(float((ratios - 1).abs().amin(-1).max()))
         found = f"{error:.1e} from the recipe's formula"
         if not error <= LIMIT:

@@ -25,13 +25,12 @@ HANGS = "hangs: no result after {} s (--check-timeout)"
 TCP_PROVIDERS = "tcp", "sockets", "net"  # of libfabric
 METHODS = "dense", "int8", "local steps"
 GROUP_LOOPS = "ddp", "fsdp2", "lightning", "transformers"
-RECIPE = training_trial.RECIPE
+ONE_BIT_METHODS = training_trial.ONE_BIT_METHODS
 CHECKS = (
     "init",
-    *(f"own loop, {method}" for method in METHODS),
-    f"own loop, {RECIPE}",
+    *(f"own loop, {method}" for method in (*METHODS, *ONE_BIT_METHODS)),
     "process group",
-    *(f"ddp, {method}" for method in (*METHODS, RECIPE)),
+    *(f"ddp, {method}" for method in (*METHODS, *ONE_BIT_METHODS)),
     *(f"{loop}, {method}" for loop in GROUP_LOOPS[1:] for method in METHODS),
     *("step time", "triton", "device memory"),
 )

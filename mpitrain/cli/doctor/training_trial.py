@@ -23,7 +23,8 @@ from mpitrain.runtime import launch
 from mpitrain.utils import filesystem
 
 Result = tuple[str, str]  # the verdict and its reason; only rank 0's counts
-RECIPE = "one_bit_diloco"
+RECIPE = "lean_diloco"
+ONE_BIT_METHODS = RECIPE, "one_bit_diloco"
 BENCH = f"step --model gpt_small --schedule wait_free --bucket-bytes 4M --methods int8,{RECIPE}"
 ROUNDS = 8  # of one step each, so they hold two whole rounds of RECIPE
 
@@ -135,8 +136,8 @@ def run_check(name: str, folder: Path, seconds: int, gpus: int) -> Finding:
         loop, method = name.split(", ")
         if loop != "own loop":
             check_process_group(comm)
-        if method == RECIPE:
-            result = one_bit.check(comm, loop, folder / loop / method)
+        if method in ONE_BIT_METHODS:
+            result = one_bit.check(comm, loop, method, folder / loop / method)
         else:
             result = training_loops.check(comm, loop, method, folder / loop / method)
     comm.barrier()  # or another rank's failure would be blamed on the next check

@@ -1,4 +1,4 @@
-"""The doctor's check of `one_bit_diloco` passes a sound run on any nodes, and names wrong ones."""
+"""The doctor's check of the one-bit methods passes a sound run on any nodes, and names wrong ones."""
 
 import pytest
 import torch
@@ -8,10 +8,10 @@ from mpitrain.cli.doctor import one_bit, training_loops
 from mpitrain.comm import threaded
 from mpitrain.compressors import Int1
 from mpitrain.errors import ResultWarning
-from mpitrain.synchronizers import one_bit_diloco
+from mpitrain.synchronizers.lean import narrow_update
 
 
-def check(monkeypatch, folder, nodes, fault=lambda stage, model: stage):
+def check(monkeypatch, folder, nodes, fault=lambda stage, model: stage, method="lean_diloco"):
     def own_loop(stage, model):
         stage = fault(stage, model)
         inner = model.configure_optimizers()
@@ -21,20 +21,28 @@ def check(monkeypatch, folder, nodes, fault=lambda stage, model: stage):
 
     def program(comm):
         comm.device = torch.device("cpu")
-        return " ".join(one_bit.check(comm, "own loop", folder))
+        return " ".join(one_bit.check(comm, "own loop", method, folder))
 
     monkeypatch.setitem(training_loops.LOOPS, "own loop", own_loop)
     (result,) = set(threaded.run(len(nodes), program, nodes=nodes, turns=True))
     return result
 
 
-@pytest.mark.parametrize("nodes", [(0, 0, 0), (0, 0, 1, 1, 1), tuple(range(9))])
-def test_a_sound_run_passes(monkeypatch, tmp_path, nodes):
-    assert check(monkeypatch, tmp_path, nodes).startswith("PASS")
+@pytest.mark.parametrize(
+    ("method", "nodes"),
+    [
+        ("lean_diloco", (0, 0, 0)),
+        ("lean_diloco", (0, 0, 1, 1, 1)),
+        ("lean_diloco", tuple(range(9))),
+        ("one_bit_diloco", (0, 0, 1, 1, 1)),
+    ],
+)
+def test_a_sound_run_passes(monkeypatch, tmp_path, nodes, method):
+    assert check(monkeypatch, tmp_path, nodes, method=method).startswith("PASS")
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "value"), [(Int1, "gain", 1.2), (one_bit_diloco, "RESIDUAL_DECAY", 0.5)]
+    ("owner", "name", "value"), [(Int1, "gain", 1.2), (narrow_update, "RESIDUAL_DECAY", 0.5)]
 )
 def test_a_wrong_scale_or_residual_fails(monkeypatch, tmp_path, owner, name, value):
     monkeypatch.setattr(owner, name, value)
@@ -54,4 +62,7 @@ def test_one_wrong_sign_on_one_rank_fails(monkeypatch, tmp_path):
 def test_a_resume_without_the_methods_state_fails(monkeypatch, tmp_path):
     monkeypatch.setattr(mt.DistributedOptimizer, "load_communication_state", lambda *_: [])
     with pytest.warns(ResultWarning, match="empty outer momentum"):
-        assert check(monkeypatch, tmp_path, (0, 0, 0)).startswith("FAIL wrong resume")
+        one_bit_result = check(monkeypatch, tmp_path / "one", (0, 0, 0), method="one_bit_diloco")
+    lean_result = check(monkeypatch, tmp_path / "lean", (0, 0, 0))
+    assert one_bit_result.startswith("FAIL wrong resume")
+    assert lean_result.startswith("FAIL wrong resume")

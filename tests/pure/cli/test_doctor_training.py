@@ -86,7 +86,7 @@ def test_lightning_is_skipped_on_xpu(tmp_path):
 
 @pytest.mark.parametrize(
     ("crash", "skipped"),
-    [("init", 21), ("process group", 14), ("ddp, dense", 3), ("ddp, int8", 0), ("exit", 0)],
+    [("init", 23), ("process group", 15), ("ddp, dense", 4), ("ddp, int8", 0), ("exit", 0)],
 )
 def test_a_crash_skips_only_the_checks_that_depend_on_it(monkeypatch, tmp_path, crash, skipped):
     findings = run_checks(monkeypatch, two_nodes(directory=str(tmp_path)), crash)
