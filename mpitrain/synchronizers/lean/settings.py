@@ -7,7 +7,7 @@ from torch import Tensor
 from mpitrain.synchronizers.inner.inner_settings import GAIN, Group, converted_values, update_rule
 from mpitrain.synchronizers.lean.noise import NoiseEstimate
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.utils.dtensors import shard_of
+from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.optimizer_list import parameters_of, state_holders
 from mpitrain.utils.subclasses import address_of
 
@@ -77,6 +77,6 @@ def _indices_by_id(tools: Tools) -> dict[int, int]:
         shard = shard_of(param)
         if id(param) in by_id:
             indices[id(param)] = by_id[id(param)]
-        elif shard.numel() and address_of(shard) in by_address:
+        elif is_dtensor(param) and shard.numel() and address_of(shard) in by_address:
             indices[id(param)] = by_address[address_of(shard)]
     return indices

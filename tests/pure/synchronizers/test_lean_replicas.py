@@ -1,6 +1,7 @@
 """What LeanDiLoCo takes for a replica, with threads as ranks on pretended nodes."""
 
 import pytest
+import torch
 from methods import batch, loss_of, network, restore, saved, sgd, values
 
 import mpitrain as mt
@@ -86,3 +87,14 @@ def test_a_run_resumes_quietly_on_other_nodes():
         state = states[0]
         losses.append(loss)
     assert losses[-1] < losses[0]
+
+
+def test_a_lazy_module_trains_on_several_nodes():
+    def program(comm):
+        net = torch.nn.LazyLinear(16, dtype=torch.float64)
+        inner = sgd(net.parameters())
+        optimizer = mt.DistributedOptimizer(inner, net, comm, synchronizer="lean_diloco")
+        return train(net, optimizer, range(3)), train(net, optimizer, [3])
+
+    within_round, after_round = zip(*run(3, program, nodes=(0, 0, 1)), strict=True)
+    assert (replicas(within_round), replicas(after_round)) == ([0, 0, 2], [0, 0, 0])
