@@ -114,6 +114,7 @@ def whole(tensor):
         ("dgc", "bsp", False),
         ("ef_sign", mt.DiLoCo(every=2, start=4), True),
         (None, mt.DiLoCo(every=2, shard_state=True), True),
+        (None, mt.LeanDiLoCo(every=2), False),
     ],
 )
 def test_a_background_save_resumes_exactly(comm, folder, entry, compressor, synchronizer, direct):
@@ -390,3 +391,19 @@ def test_every_tensor_of_a_released_checkpoint_loads(comm, entry, release):
     tensors = [kept["moves"], kept["outer momentum"], *state.get("state", {}).values()]
     sums = [{key: float(whole(x).abs().sum()) for key, x in each.items()} for each in tensors]
     torch.testing.assert_close(sums, list(saved[f"expected.{entry}"]), rtol=1e-5, atol=0)
+
+
+@pytest.mark.mpi(min_size=2)
+@ALL_ENTRY_POINTS
+def test_lean_diloco_continues_the_state_of_one_bit_diloco(comm, entry):
+    """Two ranks saved `stateful()`, except under DDP with overlap, and the momentum's sums."""
+    golden, shards = GOLDEN.with_name("dcp-one-bit-af840808"), 1 if comm.size < 4 else None
+    run = Run(entry, None, mt.LeanDiLoCo(every=2), shards, kind=torch.optim.SGD)
+    saved = {entry: run.method.stateful(), f"expected.{entry}": None}
+    with warned(comm, None):
+        dcp.load(saved, checkpoint_id=golden)
+        state = run.method.full_state_dict()
+        momentum = state.get("mpitrain", {"method": state})["method"]["kept"]["outer momentum"]
+        sums = {key: float(whole(x).abs().sum()) for key, x in momentum.items()}
+        run.train(2)
+    assert sums == pytest.approx(saved[f"expected.{entry}"][0], rel=0.01)  # it may keep 8 bits
