@@ -31,7 +31,8 @@ Pieces = list[tuple[slice, Velocity]]  # elements of a parameter in memory order
 class OuterMomentum:
     """It starts as zeros. Without `shards`, a rank's pieces are the whole parameters.
 
-    If `narrow`, float32 pieces are stored in 8 bits, and state dicts have them in bfloat16.
+    If `narrow`, float32 pieces are stored in 8 bits, and state dicts have them in bfloat16. It
+    excludes `shards`.
     """
 
     def __init__(
@@ -98,6 +99,9 @@ class OuterMomentum:
 
     def state_dict(self, names: Sequence[str]) -> dict[str, Tensor]:
         """Return whole tensors by parameter name, or else partial ones and their owner. Local."""
+        while self._narrow and self._pieces:  # a copy beside the pieces would raise the peak
+            index, ((_, velocity),) = self._pieces.popitem()
+            self._tensors[index] = view_like(to_tensor(velocity), 0, self._params[index])
         state = {names[index]: tensor.contiguous() for index, tensor in self._assemble().items()}
         if self._partial or self._shards and self._pieces:
             state[OWNER_KEY] = torch.tensor([self._comm.rank, self._comm.size], device="cpu")

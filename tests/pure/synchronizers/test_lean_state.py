@@ -1,6 +1,7 @@
 """LeanDiLoCo's residual and outer momentum in 8 bits, against numpy."""
 
 import copy
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -12,6 +13,7 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.compressors import RankContext, Segment
 from mpitrain.compressors.error_feedback import ErrorFeedback, NarrowSpans
+from mpitrain.compressors.exchange import gathered
 from mpitrain.compressors.int8_blocks import Int8Blocks
 from mpitrain.errors import ResultWarning
 from mpitrain.synchronizers.local_steps.kernels import OuterStep, step_and_write_back
@@ -244,3 +246,24 @@ def test_a_residual_that_keeps_all_gets_a_warning():
 
     with pytest.warns(ResultWarning, match="grows without end"):
         run(2, program)
+
+
+def test_other_compressors_hold_the_float_residual_of_one_bucket_at_a_time():
+    in_flight, counts = {0: 0, 1: 0}, []
+
+    @dataclass(frozen=True)
+    class Counted(mt.TopK):
+        def talk(self, codec, values, residual, segments, ctx):
+            in_flight[ctx.rank] += 1
+            counts.append(in_flight[ctx.rank])
+            yield from gathered(codec, values, residual, segments, ctx)
+            in_flight[ctx.rank] -= 1
+
+    def program(comm):
+        net = torch.nn.ParameterList(torch.zeros(512, 512) for _ in range(2))  # two buckets
+        sgd = torch.optim.SGD(net.parameters(), 1)
+        options = {"synchronizer": mt.LeanDiLoCo(1), "compressor": Counted()}
+        train(net, mt.DistributedOptimizer(sgd, net, comm, **options), comm.rank, [0])
+
+    run(2, program)
+    assert counts == [1] * 4
