@@ -66,6 +66,7 @@ class Checkpoints:
             It may differ between nodes. With it all ranks take part, under torchrun too.
         keep_divided: With `between="nodes"`, True saves host memory: each rank keeps only its share
             of the method's state after a save or a load, also in its own `state_dict()`.
+            `LeanDiLoCo` always does.
 
     Attributes:
         skipped (list): `(name, reason)` of each damaged checkpoint that the last `load` skipped.

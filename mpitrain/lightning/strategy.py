@@ -87,6 +87,7 @@ class MPITrainStrategy(DDPStrategy):
             checkpoint of the trainer's `default_root_dir`.
         keep_divided: With `between="nodes"`, True saves host memory: each rank keeps only its share
             of the method's state after a save or a resume, also in `method.state_dict()`.
+            `LeanDiLoCo` always does.
         **kwargs: The arguments of `DDPStrategy`, such as `process_group_backend`.
 
     Attributes:

@@ -274,9 +274,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Return a context for evaluation, which changes no bit of the training that follows.
 
         All ranks must enter it. With local steps the model holds the mean of the replicas, within
-        a round for one dense all-reduce and one copy in host memory. Afterwards each replica and
-        the global random generators are restored, and the round continues. A save inside stores
-        the evaluated model.
+        a round for one copy in host memory and one dense all-reduce, or with `LeanDiLoCo` the
+        bytes of a round. Afterwards each replica and the global random generators are restored,
+        and the round continues. A save inside stores the evaluated model.
         If ranks can be at different steps (ASP, Backup, `join`), it calls `synchronize` instead.
 
         Example:

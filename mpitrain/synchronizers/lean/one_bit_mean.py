@@ -7,11 +7,12 @@ rounds. Each tensor has blocks of its own.
 """
 
 from collections.abc import Collection, Sequence
+from typing import cast
 
 import torch
 from torch import Tensor
 
-from mpitrain.compressors import Int1
+from mpitrain.compressors import Compressor, Int1
 from mpitrain.synchronizers.lean.batches import batches
 from mpitrain.synchronizers.local_steps.averaging import Fragment
 from mpitrain.synchronizers.local_steps.replica import wide_dtype
@@ -53,6 +54,6 @@ def _average(batch: Sequence[tuple[Tensor, ...]], fragment: Fragment) -> None:
         padded[: param.numel()].view(param.shape).copy_(param).sub_(anchor)
         for padded, (param, anchor) in zip(flat.split(counts), batch, strict=True)
     ]
-    fragment.transport.average_once(Int1(), flat)
+    fragment.transport.average_once(cast(Compressor, Int1()), flat)
     for delta, (param, anchor) in zip(deltas, batch, strict=True):
         param.copy_(delta.add_(anchor))

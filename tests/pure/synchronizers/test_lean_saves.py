@@ -264,6 +264,9 @@ def test_ranks_with_unequal_steps_save_and_resume_on_other_ranks(tmp_path):
         net, opt = start(comm)
         with mt.Checkpoints(tmp_path, comm=comm) as checkpoints:
             checkpoints.load(net, opt)
+        assert opt.state_dict()["mpitrain"]["method"]["owner"]  # it stays divided
+        opt.synchronize()
+        assert not opt.state_dict()["mpitrain"]["method"]["owner"]
         loaded = values(net), outer_momentum(opt)
         return loaded, train(net, opt, range(5, 7))
 
