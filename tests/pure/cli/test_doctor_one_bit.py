@@ -1,4 +1,4 @@
-"""The doctor's check of the one-bit methods passes a sound run on any nodes, and names wrong ones."""
+"""The doctor's check of the one-bit methods passes sound runs, and names wrong ones."""
 
 import pytest
 import torch
