@@ -9,6 +9,7 @@ import triton
 from triton.backends.compiler import GPUTarget
 
 from mpitrain.compressors import TABLE, fused, sweeps, triton_kernels
+from mpitrain.compressors.int8_blocks import Int8Blocks
 
 TARGETS = ("cuda", 80, 32), ("cuda", 90, 32), ("hip", "gfx90a", 64), ("hip", "gfx942", 64)
 # What rounds differently from the CPU. The square root never gets a denormal.
@@ -49,7 +50,7 @@ def launch_all(codec, dtype):
 
 
 def launch_round():
-    """Launch five variants of the kernels that only a round uses, varied as in `launch_all`."""
+    """Launch nine variants of the kernels that only a round uses, varied as in `launch_all`."""
     codec = TABLE["int1"]()
     for count, offset, factor in (1, 1, 1.0), (4096, 0, 0.7), (1 << 32, 3, 0.0):
         wide = torch.empty(offset + count, device="meta")[offset:]
@@ -60,6 +61,11 @@ def launch_round():
         sweeps._launch("outer_step", (narrow, wide, wide, factor, factor, True))
         sweeps._launch("outer_step", (None, wide, None, factor, factor, False))
         sweeps._launch("add_decayed", (wide, wide, factor, factor))
+        blocks = Int8Blocks.zeros(count, wide.device)
+        sweeps._launch("add_blocks", (None, wide, blocks, factor))
+        sweeps._launch("store_blocks", (None, wide, blocks, factor))
+        sweeps._launch("narrow_outer_step", (narrow, wide, blocks, factor, factor, factor, True))
+        sweeps._launch("narrow_outer_step", (None, wide, blocks, factor, factor, factor, False))
 
 
 def check(target, binaries, case, exact=()):
@@ -73,7 +79,8 @@ def check(target, binaries, case, exact=()):
 
 def main(cases):
     binaries = set()
-    for name in "encode", "decode", "encode_mean", "swap_delta", "outer_step", "add_decayed":
+    names = "encode", "decode", "encode_mean", "swap_delta", "outer_step", "add_decayed"
+    for name in *names, "add_blocks", "store_blocks", "narrow_outer_step":
         setattr(triton_kernels, name, Compiler(getattr(triton_kernels, name), binaries))
     for target in TARGETS:
         select(GPUTarget(*target))
@@ -85,7 +92,7 @@ def main(cases):
             check(target, binaries, case)
         binaries.clear()
         launch_round()
-        assert len(binaries) == 5, (target, len(binaries))
+        assert len(binaries) == 9, (target, len(binaries))
         check(target, binaries, "a round", exact=["fma.rn.f32"])
         print(target[1])
 

@@ -36,6 +36,7 @@ from mpitrain.gradients.arena import Arena
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from tests.pure.compressors.test_compressors import meaned, normal
 from tests.pure.synchronizers import test_kernels as rounds
+from tests.pure.synchronizers import test_lean_state as lean
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # numpy's, in the interpreter
 NAMES = "bf16", "fp16", "int8", "int4", "int1", "qsgd", "terngrad", "sign", "ef_sign"
@@ -161,6 +162,13 @@ def test_the_sweeps_of_a_round_have_the_bits_of_torch(dtype, launches):
     rounds.check_swap(*torch.ones(2, 0))
     assert launches.count("swap_delta") == 1 + 1  # a check and a call
     assert launches.count("outer_step") == 4 + 6
+
+
+def test_the_sweeps_of_state_in_8_bits_have_the_bits_of_numpy(launches):
+    lean.check_narrow_step(torch.bfloat16)
+    lean.check_narrow_step(None, nesterov=False)
+    lean.check_narrow_feedback()
+    assert set(launches) == {"narrow_outer_step", "add_blocks", "store_blocks"}
 
 
 def test_a_one_bit_exchange_with_feedback_takes_four_kernels(launches):
