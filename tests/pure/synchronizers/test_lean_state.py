@@ -119,6 +119,10 @@ def train(net, opt, replica, steps):
     return [param.detach().clone() for param in net]
 
 
+def momentum_of(communication):
+    return communication["plan"]["method"]["kept"]["outer momentum"]["0"].view(-1)
+
+
 def one_bit(x):
     blocks = x.view(-1, 256)
     mantissa, exponent = torch.frexp(1.25 * blocks.abs().mean(1, keepdim=True))
@@ -150,13 +154,12 @@ def test_rounds_equal_plain_torch():
             torch.optim.SGD(net.parameters(), 1), net, comm, synchronizer=method
         )
         (weights,) = train(net, opt, comm.rank, range(4))
-        momentum = opt.communication_state()["plan"]["method"]["kept"]["outer momentum"]["0"]
-        return weights, momentum, opt.traffic.residual
+        return weights, momentum_of(opt.communication_state()), opt.traffic.residual
 
     weights, velocity, norms = plain_rounds(3, 4)
     for found, norm in zip(run(3, program), norms, strict=True):
         torch.testing.assert_close(found[0].view(-1), weights)
-        assert found[1].dtype == torch.bfloat16 and torch.equal(found[1].view(-1), velocity)
+        assert found[1].dtype == torch.bfloat16 and torch.equal(found[1], velocity)
         assert found[2] == pytest.approx(norm, rel=1e-4)
 
 
@@ -187,7 +190,7 @@ def test_resumes_are_exact_with_frozen_and_unfrozen_parameters(nodes, options):
                     net, opt = start(comm, **options)
                     restore(state, net, opt)
             net[0].requires_grad_(step > 0)
-            net[1].requires_grad_(not 5 <= step < 9)
+            net[1].requires_grad_(not 4 <= step < 9)
             train(net, opt, replica_of(comm, options), [step])
         return saved(net, opt)["model"]
 
@@ -267,3 +270,23 @@ def test_other_compressors_hold_the_float_residual_of_one_bucket_at_a_time():
 
     run(2, program)
     assert counts == [1] * 4
+
+
+@pytest.mark.parametrize("method", [mt.LeanDiLoCo, mt.OneBitDiLoCo])
+def test_a_loaded_momentum_is_rounded_once_on_other_nodes(method):
+    def save(comm):
+        net, opt = start(comm, method=method)
+        train(net, opt, comm.rank, range(6))
+        return saved(net, opt)
+
+    def load(comm):
+        net, opt = start(comm)
+        restore(state, net, opt)
+        train(net, opt, comm.node, [6])  # which ends no round
+        return saved(net, opt)
+
+    state = run(3, save)[0]
+    again = run(4, load, nodes=(0, 0, 1, 1))[0]
+    before, after = (momentum_of(x["communication"]) for x in (state, again))
+    assert torch.equal(after, rounded(before))
+    assert torch.equal(after, before) == (method is mt.LeanDiLoCo)
