@@ -136,7 +136,7 @@ PUBLIC(mt_store_blocks,
 INLINE void narrow_outer_step(int64_t count, int64_t bf16, void *restrict param,
                               float *restrict buffer, int8_t *restrict codes,
                               float *restrict scales, float gain, float lr, float momentum,
-                              int64_t nesterov)
+                              float lookahead)
 {
     float velocity[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {
@@ -145,7 +145,7 @@ INLINE void narrow_outer_step(int64_t count, int64_t bf16, void *restrict param,
         for (int64_t i = start; i < end; i++) {
             const float delta = buffer[i] * gain;
             const float v = velocity[i - start] = (float)codes[i] * scale * momentum + delta;
-            const float step = (nesterov ? v * momentum + delta : v) * lr;
+            const float step = (v * lookahead + delta) * lr;
             buffer[i] = param ? store(param, i, bf16, load(param, i, bf16) + step) : step;
         }
         scales[start / BLOCK] = encode_block(end - start, velocity, codes + start);
@@ -155,15 +155,15 @@ INLINE void narrow_outer_step(int64_t count, int64_t bf16, void *restrict param,
 /* `param` may be NULL. */
 INLINE void mt_narrow_outer_step_any(int64_t count, int64_t bf16, void *param, float *buffer,
                                      int8_t *codes, float *scales, float gain, float lr,
-                                     float momentum, int64_t nesterov)
+                                     float momentum, float lookahead)
 {
     if (!param)
-        narrow_outer_step(count, 0, NULL, buffer, codes, scales, gain, lr, momentum, nesterov);
+        narrow_outer_step(count, 0, NULL, buffer, codes, scales, gain, lr, momentum, lookahead);
     else if (bf16)
-        narrow_outer_step(count, 1, param, buffer, codes, scales, gain, lr, momentum, nesterov);
-    else narrow_outer_step(count, 0, param, buffer, codes, scales, gain, lr, momentum, nesterov);
+        narrow_outer_step(count, 1, param, buffer, codes, scales, gain, lr, momentum, lookahead);
+    else narrow_outer_step(count, 0, param, buffer, codes, scales, gain, lr, momentum, lookahead);
 }
 PUBLIC(mt_narrow_outer_step,
        (int64_t count, int64_t bf16, void *param, float *buffer, int8_t *codes, float *scales,
-        float gain, float lr, float momentum, int64_t nesterov),
-       (count, bf16, param, buffer, codes, scales, gain, lr, momentum, nesterov))
+        float gain, float lr, float momentum, float lookahead),
+       (count, bf16, param, buffer, codes, scales, gain, lr, momentum, lookahead))

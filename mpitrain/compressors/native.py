@@ -43,7 +43,7 @@ _FMA_FUNCTIONS = {  # an older library lacks them; see `fma_kernel`
     "mt_add_decayed": [*_SWEEP, c_float, c_float],
     "mt_add_blocks": [*_SWEEP, c_void_p, c_void_p, c_float],
     "mt_store_blocks": [*_SWEEP, c_void_p, c_void_p, c_float],
-    "mt_narrow_outer_step": [*_SWEEP, c_void_p, c_void_p, *[c_float] * 3, c_int64],
+    "mt_narrow_outer_step": [*_SWEEP, c_void_p, c_void_p, *[c_float] * 4],
 }
 
 

@@ -205,13 +205,13 @@ def narrow_outer_step(
     gain: tl.float32,
     lr: tl.float32,
     momentum: tl.float32,
-    NESTEROV: tl.constexpr,
+    lookahead: tl.float32,
 ) -> None:
     index, mask = _elements(count)
     delta = tl.load(buffer + index, mask) * gain
     v = _load_int8(codes, scales, index, mask) * momentum + delta
     _store_int8(codes, scales, index, mask, v)
-    x = (v * momentum + delta if NESTEROV else v) * lr
+    x = (v * lookahead + delta) * lr
     if param is not None:
         moved = _narrow(_widen(tl.load(param + index, mask)) + x, param.dtype.element_ty)
         tl.store(param + index, moved, mask)

@@ -9,18 +9,14 @@ from mpitrain.errors import UsageError
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.inner.inner_settings import InnerSettings, check_known, update_rule
 from mpitrain.synchronizers.lean.averaging import LeanAveraging
-from mpitrain.synchronizers.lean.narrow_update import NarrowUpdate
 from mpitrain.synchronizers.lean.noise import NoiseEstimate
 from mpitrain.synchronizers.lean.saves import LeanSaves
-from mpitrain.synchronizers.lean.settings import LeanSettings
-from mpitrain.synchronizers.local_steps.kernels import OuterStep
+from mpitrain.synchronizers.lean.settings import ADAMS, LeanSettings
+from mpitrain.synchronizers.lean.update import LeanUpdate
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
-from mpitrain.synchronizers.local_steps.replica import Replica
 from mpitrain.synchronizers.one_bit_diloco import OUTER
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.utils.optimizer_list import check_not_zero, state_holders
-
-STATED_RULES = "adam", "adamw"
 
 
 @dataclass(frozen=True)
@@ -44,7 +40,7 @@ class LeanDiLoCo:
         check_choice("between", self.between, ("auto", "ranks", "nodes"))
         if not isinstance(self.overlap, bool):
             raise checks.option_error(self, "overlap", "give True or False")
-        if not (isinstance(self.adjust_optimizer, bool) or self.adjust_optimizer in STATED_RULES):
+        if not (isinstance(self.adjust_optimizer, bool) or self.adjust_optimizer in ADAMS):
             advice = "give True, False, or for another package's optimizer 'adam' or 'adamw'"
             raise checks.option_error(self, "adjust_optimizer", advice)
 
@@ -82,7 +78,7 @@ class LeanDiLoCo:
             return EveryStep()
         noise = NoiseEstimate(tools, comm.node_count if self.between == "nodes" else comm.size)
         settings = LeanSettings(tools, noise, self.adjust_optimizer)
-        outer = LeanUpdate(tools, self.overlap, settings)
+        outer = LeanUpdate(tools, self.overlap, noise, settings)
         method = LeanAveraging(
             tools, self.every, outer, self.fragments, self.delay, noise, settings
         )
@@ -91,19 +87,3 @@ class LeanDiLoCo:
         if self.adjust_optimizer:
             rounds.settings = InnerSettings(tools.optimizer, settings.convert, "LeanDiLoCo")
         return rounds
-
-
-class LeanUpdate(NarrowUpdate):
-    """The outer step, at the rates of `settings`."""
-
-    def __init__(self, tools: Tools, overlap: bool, settings: LeanSettings) -> None:
-        super().__init__(tools, overlap)
-        self._settings = settings
-
-    def _compute_step(self, replica: Replica) -> list[OuterStep]:
-        rates = self._settings.outer_rates()
-        steps = zip(replica.arena.slots, super()._compute_step(replica), strict=True)
-        return [
-            step._replace(lr=rates.get(slot.index, 1.0)) if slot.param.requires_grad else step
-            for slot, step in steps
-        ]

@@ -102,11 +102,12 @@ class OneBitDiLoCo:
 class OneBitUpdate(OuterSGD):
     """DiLoCo's outer step. With `overlap`, each rank keeps the step that it made meanwhile."""
 
+    outer = OUTER
     finishes_with_mean = True
     repartitions = True  # the result of `Int1` depends on which rank owns a chunk
 
     def __init__(self, tools: Tools, overlap: bool) -> None:
-        super().__init__(OUTER, tools, tools.divide_state())
+        super().__init__(self.outer, tools, tools.divide_state())
         self.synchronizes, self.needs_own_delta = not overlap, overlap
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:

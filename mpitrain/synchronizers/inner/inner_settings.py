@@ -54,21 +54,21 @@ def convert(optimizer: Any, group: Group, replicas: int) -> Group:
     """Return the values of `OneBitDiLoCo`, which assumes that noise dominates the gradients."""
     rule = update_rule(optimizer)
     noise = 1.0 if rule == "sgd" else sqrt(min(replicas, MAX_REPLICAS))
-    return converted_values(rule, group, noise, inner_gain=noise)
+    return converted_values(rule, group, noise, rate=noise / GAIN)
 
 
-def converted_values(rule: str | None, group: Group, noise: float, inner_gain: float) -> Group:
+def converted_values(rule: str | None, group: Group, noise: float, rate: float) -> Group:
     """Return the values that replace those of one parameter group.
 
-    Adam and Muon divide by the size of one replica's gradient, which is `noise` times that of the
-    mean. Their steps must grow by that factor. The learning rate supplies `inner_gain` of it, and
-    the outer step the rest.
+    With them, a steady gradient moves the weights `rate` times as far as before. The outer step
+    must multiply that by `noise / rate`, for Adam and Muon divide by the size of one replica's
+    gradient, which is `noise` times that of the mean.
     """
-    if rule == "sgd":  # a steady gradient moves the weights as far as before
+    if rule == "sgd":
         momentum = min(group["momentum"], INNER_MOMENTUM)
-        factor = (1 - momentum) / (1 - group["momentum"]) / GAIN
-        return {"lr": group["lr"] * (factor * inner_gain), "momentum": momentum}
-    values = {"lr": group["lr"] * (inner_gain / GAIN)}
+        factor = (1 - momentum) / (1 - group["momentum"]) * rate
+        return {"lr": group["lr"] * factor, "momentum": momentum}
+    values = {"lr": group["lr"] * rate}
     if rule == "muon":
         values["momentum"] = min(group["momentum"], MUON_MOMENTUM)
     else:

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from typing import Any
 
-from mpitrain.synchronizers.lean.noise import NoiseEstimate
+from mpitrain.synchronizers.lean.noise import NO_TERMS, NoiseEstimate
 from mpitrain.synchronizers.lean.settings import LeanSettings
 from mpitrain.synchronizers.lean.shared_moments import SharedMoments
-from mpitrain.synchronizers.local_steps.averaging import Averaging, Fragment, OuterUpdate, Period
+from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_steps.rank_status import EXCHANGE, IDLE, Summary
 from mpitrain.synchronizers.rounds import Tools
 
@@ -35,23 +35,21 @@ class LeanAveraging(Averaging):
     def status_terms(self, event: int) -> Sequence[float]:
         if event in (self._last_send, IDLE):  # an idle rank does not know the event yet
             return self._noise.status_terms()
-        return 0.0, 0.0  # the norms may still be on the GPU
+        return NO_TERMS  # the others may still be on the GPU
 
     def run(self, event: int, summary: Summary | None) -> None:
-        ends_round = event == self._last_send
-        if ends_round and (self._rounds + 1) % self._sharing_rounds == 0:
+        if event != self._last_send or summary is None:
+            super().run(event, summary)
+            return
+        self._noise.update(summary.sums)
+        if (self._rounds + 1) % self._sharing_rounds == 0:
             self.share_moments()
         super().run(event, summary)
-        if ends_round and summary is not None:
-            self._noise.end_round(summary.sums)
+        self._noise.end_round()
 
     def share_moments(self) -> None:
         """See `SharedMoments`. Collective."""
         self._shared_moments.share(self._settings.adam_states())
-
-    def _apply(self, fragment: Fragment) -> None:
-        super()._apply(fragment)
-        self._noise.add_exchange(fragment.drift)
 
     def gather_state(self) -> None:
         super().gather_state()

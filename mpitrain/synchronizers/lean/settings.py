@@ -1,6 +1,7 @@
-"""Divides the factor that a group's steps need between its learning rate and the outer step."""
+"""Converts the optimizer's settings for `LeanDiLoCo`, and finds the outer gain that fits them."""
 
-from typing import Any, NamedTuple
+from math import sqrt
+from typing import Any
 
 from torch import Tensor
 
@@ -11,12 +12,11 @@ from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.optimizer_list import parameters_of, state_holders
 from mpitrain.utils.subclasses import address_of
 
-MAX_INNER_GAIN = 2.0  # with a higher rate, the replicas drift too far apart within a round
-
-
-class Gains(NamedTuple):
-    total: float
-    inner: float  # the part that the learning rate supplies
+ADAMS = "adam", "adamw"
+OUTER_MOMENTUM = 0.85
+BASE_RATE = 1 - OUTER_MOMENTUM  # of the dense one; the outer momentum supplies the rest
+MAX_RATE = 2 * BASE_RATE  # with more, the replicas drift too far apart within a round
+UNCONVERTED_GAIN = BASE_RATE * GAIN  # settings that were converted for `OneBitDiLoCo` still fit
 
 
 class LeanSettings:
@@ -30,23 +30,30 @@ class LeanSettings:
     def convert(self, optimizer: Any, group: Group) -> Group:
         """Return the values that replace those of `group` in one update."""
         rule = self._rule_of(optimizer)
-        return converted_values(rule, group, *self._gains(rule, group))
+        noise = 1.0 if rule == "sgd" else self._noise.ratio
+        values = converted_values(rule, group, noise, self._rate(rule, group))
+        if rule in ADAMS:  # one replica's squared gradients are noisier, and need a longer average
+            first, second, *others = values["betas"]
+            values["betas"] = first, second ** (1 / sqrt(self._noise.replicas)), *others
+        return values
 
-    def outer_rates(self) -> dict[int, float]:
-        """Return the learning rate of the outer step, by the index in `Tools.params`."""
-        rates = {}
+    def outer_gains(self) -> dict[int, float]:
+        """Return the factor of each parameter's mean delta, by its index in `Tools.params`."""
+        gains: dict[int, float] = {}
         for member in self._members:
+            rule = self._rule_of(member)
+            noise = 1.0 if rule == "sgd" else self._noise.latest_ratio
             for group in member.param_groups:
-                total, inner = self._gains(self._rule_of(member), group)
-                rates |= dict.fromkeys(self._indices_of(group), total / inner)
-        return rates
+                gain = noise * BASE_RATE / self._rate(rule, group)
+                gains |= dict.fromkeys(self._indices_of(group), gain)
+        return gains
 
     def adam_states(self) -> dict[int, dict[str, Any]]:
         """Return the state of each parameter that an Adam trains, by its index. It may be empty."""
         return {
             self._indices[id(param)]: member.state.get(param, {})
             for member in self._members
-            if self._rule_of(member) in ("adam", "adamw")
+            if self._rule_of(member) in ADAMS
             for param in parameters_of(member)
             if id(param) in self._indices
         }
@@ -54,11 +61,11 @@ class LeanSettings:
     def _rule_of(self, optimizer: Any) -> str | None:
         return update_rule(optimizer) or self._stated_rule
 
-    def _gains(self, rule: str | None, group: Group) -> Gains:
-        total = 1.0 if rule == "sgd" else self._noise.ratio
+    def _rate(self, rule: str | None, group: Group) -> float:
+        """Return the length of this round's steps, as a share of those in dense training."""
         if any(map(_rounds_updates, group["params"])):
-            return Gains(total, GAIN)  # the dense rate: a lower one would be rounded away
-        return Gains(total, min(total, MAX_INNER_GAIN))
+            return 1.0  # shorter ones would be rounded away
+        return BASE_RATE if rule == "sgd" else min(BASE_RATE * self._noise.ratio, MAX_RATE)
 
     def _indices_of(self, group: Group) -> list[int]:
         return [self._indices[id(param)] for param in group["params"] if id(param) in self._indices]

@@ -20,7 +20,7 @@ from mpitrain.utils.protocols import wait_for_transfer
 from mpitrain.utils.subclasses import is_wrapper
 
 KEY = "exp_avg_sq"
-FLOOR = 1e-6  # of the replicas' mean, added so that a row of zeros can be scaled
+FLOOR = 1e-6  # of the factored moments
 TINY = 1e-30
 
 
@@ -41,13 +41,13 @@ class SharedMoments:
         params = self._tools.params
         indices = [i for i in sorted(states) if _is_trained_matrix(params[i])]
         moments = {i: _second_moments(states[i], params[i]) for i in indices}
-        for of_rows in True, False:
-            means = {i: _means(moments[i], params[i], of_rows) for i in indices}
-            for group in by_sharding(indices, self._tools.shardings):
-                self._average([means[i] for i in group])
-            for index, values in moments.items():
-                if values is not None:
-                    _scale(values, means[index], of_rows)
+        means = {i: _means(moments[i], params[i]) for i in indices}
+        for group in by_sharding(indices, self._tools.shardings):
+            self._average([each for index in group for each in means[index]])
+        for index, values in moments.items():
+            if values is not None:
+                rows, columns = (each.to(values.device) for each in means[index])
+                _scale(values, rows, columns)
 
     def _average(self, tensors: list[Tensor]) -> None:
         for bucket in flatten.buckets(tensors):
@@ -69,20 +69,25 @@ def _second_moments(state: dict[str, Any], param: Tensor) -> Tensor | None:
     return values if values.is_floating_point() and values.itemsize > 1 else None
 
 
-def _reduced_dims(tensor: Tensor, of_rows: bool) -> list[int]:
-    """A row is an index of the first dimension, and a column one of all the others."""
-    return list(range(1, tensor.dim())) if of_rows else [0]
-
-
-def _means(moments: Tensor | None, param: Tensor, of_rows: bool) -> Tensor:
-    dims = _reduced_dims(param, of_rows)
+def _means(moments: Tensor | None, param: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the means of the rows, which the first dimension numbers, and of the columns."""
     if moments is None:
-        shape = [1 if dim in dims else size for dim, size in enumerate(param.shape)]
-        return torch.zeros(shape, dtype=torch.float32, device=param.device)
-    return moments.mean(dims, keepdim=True).to(param.device, torch.float32)
+        moments = param.new_zeros((), dtype=torch.float32).expand(param.shape)
+    rows, columns = _row_means(moments), moments.mean(0, keepdim=True)
+    return rows.to(param.device, torch.float32), columns.to(param.device, torch.float32)
 
 
-def _scale(moments: Tensor, means: Tensor, of_rows: bool) -> None:
-    means = means.to(moments.device)
-    moments.add_(FLOOR * means + TINY)
-    moments.mul_(means / moments.mean(_reduced_dims(moments, of_rows), keepdim=True))
+def _row_means(tensor: Tensor) -> Tensor:
+    return tensor.mean(tuple(range(1, tensor.dim())), keepdim=True)
+
+
+def _scale(moments: Tensor, rows: Tensor, columns: Tensor) -> None:
+    """Fit the rows' means, and then the columns'. Zeros get a floor first, or they would stay."""
+    moments.addcmul_(FLOOR * rows, columns / (columns.mean() + TINY))
+    moments.mul_(_ratio(rows, _row_means(moments)))
+    moments.mul_(_ratio(columns, moments.mean(0, keepdim=True)))
+
+
+def _ratio(wanted: Tensor, present: Tensor) -> Tensor:
+    """Where the moments are too small for their dtype, they stay as they are."""
+    return (wanted / present).nan_to_num_(nan=1.0, posinf=1.0)

@@ -25,11 +25,13 @@ class OuterStep(NamedTuple):
     momentum: float = 0.0
     nesterov: bool = True
     velocity: Tensor | Int8Blocks | None = None  # flat, in the delta's order in memory
-    gain: float = 1.0  # by which d is multiplied first
+    # With a `lookahead`, d is multiplied by `gain` first, and the step is lr * (d + lookahead * v).
+    lookahead: float | None = None
+    gain: float = 1.0
 
     def compute(self, delta: Tensor) -> None:
         """Update v = momentum * v + d, and replace d by lr * (d + momentum * v), or by lr * v."""
-        if self.velocity is not None or self.lr != 1 or self.gain != 1:
+        if self.velocity is not None or self.lr != 1:
             _take(self, None, delta)
 
 
@@ -44,13 +46,16 @@ def step_and_write_back(param: Tensor, buffer: Tensor, step: OuterStep) -> None:
 
 
 def _take(step: OuterStep, param: Tensor | None, buffer: Tensor) -> None:
-    options = float(step.lr), float(step.momentum), bool(step.nesterov)
-    if isinstance(step.velocity, Int8Blocks):
-        sweep(_narrow_outer_step, param, buffer, step.velocity, float(step.gain), *options)
+    lr, momentum, velocity = float(step.lr), float(step.momentum), step.velocity
+    if isinstance(velocity, Int8Blocks):
+        gain, lookahead = float(step.gain), momentum if step.lookahead is None else step.lookahead
+        sweep(_narrow_outer_step, param, buffer, velocity, gain, lr, momentum, lookahead)
         return
-    if step.gain != 1:
-        buffer.mul_(step.gain)
-    sweep(_outer_step, param, buffer, step.velocity, *options)
+    if step.lookahead is not None and velocity is not None:  # in float64, which has no kernels
+        delta = flat_view(buffer).mul_(step.gain)
+        delta.add_(velocity.mul_(momentum).add_(delta), alpha=step.lookahead)
+        velocity = None
+    sweep(_outer_step, param, buffer, velocity, lr, momentum, bool(step.nesterov))
 
 
 def _swap_delta(param: Tensor, buffer: Tensor) -> None:
@@ -89,15 +94,15 @@ def _narrow_outer_step(
     gain: float,
     lr: float,
     momentum: float,
-    nesterov: bool,
+    lookahead: float,
 ) -> None:
     """The step uses the new velocity before it is rounded. No product is fused with a sum."""
     for where, chunk in velocity.chunks():
         delta = flat_view(buffer)[where].mul_(gain)
         new = chunk.decode().mul_(momentum).add_(delta)
         chunk.encode(new)
-        delta.copy_(new.mul_(momentum).add_(delta) if nesterov else new)
-    _outer_step(param, buffer, None, lr, momentum, nesterov)
+        delta.copy_(new.mul_(lookahead).add_(delta))
+    _outer_step(param, buffer, None, lr, momentum, nesterov=True)
 
 
 def _in_cache(tensor: Tensor) -> Sequence[Tensor]:

@@ -64,8 +64,8 @@ def launch_round():
         blocks = Int8Blocks.zeros(count, wide.device)
         sweeps._launch("add_blocks", (None, wide, blocks, factor))
         sweeps._launch("store_blocks", (None, wide, blocks, factor))
-        sweeps._launch("narrow_outer_step", (narrow, wide, blocks, factor, factor, factor, True))
-        sweeps._launch("narrow_outer_step", (None, wide, blocks, factor, factor, factor, False))
+        sweeps._launch("narrow_outer_step", (narrow, wide, blocks, *[factor] * 4))
+        sweeps._launch("narrow_outer_step", (None, wide, blocks, *[factor] * 4))
 
 
 def check(target, binaries, case, exact=()):

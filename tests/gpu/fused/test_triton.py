@@ -166,7 +166,7 @@ def test_the_sweeps_of_a_round_have_the_bits_of_torch(dtype, launches):
 
 def test_the_sweeps_of_state_in_8_bits_have_the_bits_of_numpy(launches):
     lean.check_narrow_step(torch.bfloat16)
-    lean.check_narrow_step(None, nesterov=False)
+    lean.check_narrow_step(None)
     lean.check_narrow_feedback()
     assert set(launches) == {"narrow_outer_step", "add_blocks", "store_blocks"}
 

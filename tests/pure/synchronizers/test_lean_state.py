@@ -46,12 +46,12 @@ def hard_blocks(seed):
     return blocks.view(-1)[:-99]
 
 
-def check_narrow_step(dtype, nesterov=True):
+def check_narrow_step(dtype):
     """`dtype` is that of the parameter, or None for a step without one."""
     delta, blocks = hard_blocks(0), Int8Blocks.of(hard_blocks(1))
     velocity = 0.9 * rounded(hard_blocks(1)) + 1.1 * delta
-    update = 0.7 * (0.9 * velocity + 1.1 * delta if nesterov else velocity)
-    step = OuterStep(0.7, 0.9, nesterov, blocks, gain=1.1)
+    update = 0.7 * (0.3 * velocity + 1.1 * delta)
+    step = OuterStep(0.7, 0.9, velocity=blocks, lookahead=0.3, gain=1.1)
     if dtype is None:
         step.compute(delta)
     else:
@@ -81,8 +81,8 @@ def check_narrow_feedback():
 
 @pytest.mark.usefixtures("calls")
 def test_the_kernels_have_the_bits_of_numpy():
-    for dtype, nesterov in (torch.float32, True), (torch.bfloat16, True), (None, False):
-        check_narrow_step(dtype, nesterov)
+    for dtype in torch.float32, torch.bfloat16, None:
+        check_narrow_step(dtype)
     check_narrow_feedback()
 
 
@@ -136,13 +136,13 @@ def plain_rounds(size, rounds):
     is_own = torch.arange(len(weights)) * size // len(weights) == torch.arange(size)[:, None]
     for step in range(rounds):
         deltas = torch.stack([normal(100 * step + rank, 18, 256).view(-1) for rank in range(size)])
-        totals = deltas + 0.85 * residuals
+        totals = deltas + 0.9 * residuals
         messages = torch.where(is_own, totals, one_bit(totals))
         mean = one_bit(messages.mean(0))
         errors = torch.where(is_own, size * (messages.mean(0) - mean), totals - messages)
         residuals = torch.stack([rounded(error) for error in errors])
-        velocity = 0.75 * velocity + mean
-        weights, velocity = weights + mean + 0.75 * velocity, rounded(velocity)
+        velocity = 0.85 * velocity + 0.6 * mean
+        weights, velocity = weights + 2 * 0.6 * mean + 0.7 * velocity, rounded(velocity)
     return weights, velocity, residuals.norm(dim=1).tolist()
 
 

@@ -1,0 +1,59 @@
+"""The outer update of `LeanDiLoCo`, with the residual and the outer momentum in 8 bits.
+
+    d = gain * mean delta        v = 0.85 v + d        step = 2 d + 0.7 v
+
+A steady delta moves the weights 1 / (1 - 0.85) times as far, as with Nesterov's d + 0.85 v. But
+more of the step answers to the latest round, which keeps it stable at high learning rates.
+"""
+
+from mpitrain.compressors.error_feedback import needs_residual_memory
+from mpitrain.gradients.arena import Part
+from mpitrain.synchronizers.diloco import DiLoCo
+from mpitrain.synchronizers.lean.noise import NoiseEstimate
+from mpitrain.synchronizers.lean.residuals import NarrowResiduals
+from mpitrain.synchronizers.lean.settings import OUTER_MOMENTUM, UNCONVERTED_GAIN, LeanSettings
+from mpitrain.synchronizers.local_steps.kernels import OuterStep
+from mpitrain.synchronizers.local_steps.replica import Replica, launch
+from mpitrain.synchronizers.one_bit_diloco import OneBitUpdate
+from mpitrain.synchronizers.rounds import Tools
+from mpitrain.synchronizers.transports.compressed import CompressedTransport, bucket_compressor
+
+LOOKAHEAD = OUTER_MOMENTUM - 0.5
+RESIDUAL_DECAY = 0.9  # per round
+
+
+class LeanUpdate(OneBitUpdate):
+    """Float64 and complex parameters keep their state in full precision."""
+
+    outer = DiLoCo(lr=2, momentum=OUTER_MOMENTUM)
+    narrow_momentum = True
+
+    def __init__(
+        self, tools: Tools, overlap: bool, noise: NoiseEstimate, settings: LeanSettings
+    ) -> None:
+        super().__init__(tools, overlap)
+        self._noise, self._settings = noise, settings
+        noise.is_divided = self.division is not None
+
+    def new_residuals(self) -> NarrowResiduals:
+        return NarrowResiduals()
+
+    def before_send(self, replica: Replica) -> None:
+        self._noise.add_deltas(replica.flats.values())
+
+    def launch(self, replica: Replica, transport: CompressedTransport) -> None:
+        transport.residuals.multiply(RESIDUAL_DECAY)
+        launch(transport, replica.arena, replica.arena.parts, self._is_sent_alone)
+
+    def _is_sent_alone(self, part: Part) -> bool:
+        """Float residuals of all parts at once would make a whole copy; of a fragment, less."""
+        compressor = bucket_compressor(part)
+        return self.synchronizes and compressor is not None and needs_residual_memory(compressor)
+
+    def _compute_step(self, replica: Replica) -> list[OuterStep]:
+        gains, steps = self._settings.outer_gains(), super()._compute_step(replica)
+        for number, slot in enumerate(replica.arena.slots):
+            if slot.param.requires_grad:
+                gain = gains.get(slot.index, UNCONVERTED_GAIN)
+                steps[number] = steps[number]._replace(gain=gain, lookahead=LOOKAHEAD)
+        return steps
