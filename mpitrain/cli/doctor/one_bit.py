@@ -22,11 +22,25 @@ from mpitrain.comm.process_group import comm_of
 ROWS, BLOCK = 67, 256  # a row is one block of int1; the ranks' chunks are uneven
 EVERY, SAVE_STEP, LAST_STEP = 4, 8, 16
 LR, MOMENTUM = 0.5, 0.5
-# The recipe as it is documented, and not imported from the code under test.
-INNER_MOMENTUM, OUTER_MOMENTUM, RESIDUAL_DECAY, GAIN = 0.1, 0.75, 0.85, 1.25
+INNER_MOMENTUM, GAIN = 0.1, 1.25
 # A scale is truncated to bfloat16, by less than 2^-7, on the way to the owner and on the way back.
 # The residual makes up for most of that, which leaves room for lean_diloco's state in 8 bits.
 LIMIT = 2 * 2**-7
+
+
+class Recipe(NamedTuple):
+    """A method as it is documented, and not imported from the code under test."""
+
+    momentum: float
+    delta_weight: float  # in the outer step
+    velocity_weight: float
+    residual_decay: float
+
+
+RECIPES = {
+    "lean_diloco": Recipe(momentum=0.85, delta_weight=2, velocity_weight=0.7, residual_decay=0.9),
+    "one_bit_diloco": Recipe(0.75, delta_weight=1, velocity_weight=0.75, residual_decay=0.85),
+}
 
 
 def pattern() -> Tensor:
@@ -61,24 +75,24 @@ class Sender(NamedTuple):
 
 def reference(senders: Counter[Sender], owner: Sender, steps: int, method: str) -> float:
     """Return the factor of the pattern after `steps` steps, in a block that `owner` owns."""
-    others = senders - Counter([owner])
+    recipe, others = RECIPES[method], senders - Counter([owner])
     kinds, counts = [owner, *others], torch.tensor([1, *others.values()], dtype=torch.float64)
     slopes, ranks = torch.tensor(kinds, dtype=torch.float64).T
     shares = ranks / (counts @ ranks)  # of one sender in the mean
-    lr = LR * (1 - INNER_MOMENTUM) / (1 - MOMENTUM) * (1 - OUTER_MOMENTUM)
+    lr = LR * (1 - INNER_MOMENTUM) / (1 - MOMENTUM) * (1 - recipe.momentum)
     inner, delta, residual = torch.zeros(3, len(kinds), dtype=torch.float64)
     weight = velocity = 0.0
     for step in range(1, steps + 1):
         inner = INNER_MOMENTUM * inner + slopes
         delta = delta + lr * inner
         if step % EVERY == 0:
-            values = shares * delta + RESIDUAL_DECAY * residual
+            values = shares * delta + recipe.residual_decay * residual
             sent = torch.cat([values[:1], GAIN * values[1:]])
             mean = float(counts @ sent)
             delta, residual = torch.zeros_like(delta), values - sent
             residual[0] = mean - GAIN * mean
-            velocity = OUTER_MOMENTUM * velocity + GAIN * mean
-            weight += GAIN * mean + OUTER_MOMENTUM * velocity
+            velocity = recipe.momentum * velocity + GAIN * mean
+            weight += recipe.delta_weight * GAIN * mean + recipe.velocity_weight * velocity
         if step == SAVE_STEP and method == "lean_diloco":  # its save clears both
             inner, residual = torch.zeros_like(inner), torch.zeros_like(residual)
         elif step == SAVE_STEP:  # a save averages both

@@ -57,7 +57,9 @@ def convert(optimizer: Any, group: Group, replicas: int) -> Group:
     return converted_values(rule, group, noise, rate=noise / GAIN)
 
 
-def converted_values(rule: str | None, group: Group, noise: float, rate: float) -> Group:
+def converted_values(
+    rule: str | None, group: Group, noise: float, rate: float, max_beta: float = INNER_MOMENTUM
+) -> Group:
     """Return the values that replace those of one parameter group.
 
     With them, a steady gradient moves the weights `rate` times as far as before. The outer step
@@ -74,7 +76,7 @@ def converted_values(rule: str | None, group: Group, noise: float, rate: float) 
     else:
         first, *others = group["betas"]
         is_tensor = isinstance(first, torch.Tensor)
-        first = first.clamp(max=INNER_MOMENTUM) if is_tensor else min(first, INNER_MOMENTUM)
+        first = first.clamp(max=max_beta) if is_tensor else min(first, max_beta)
         values["betas"] = first, *others
     is_decoupled = rule in ("adamw", "muon") or group.get("decoupled_weight_decay")
     if is_decoupled and "weight_decay" in group:

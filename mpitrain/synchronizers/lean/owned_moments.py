@@ -1,6 +1,6 @@
 """Makes the replicas' optimizer state equal without averaging it.
 
-First moments are cleared: with the converted settings, a tenth of them outlives a step. Of the
+First moments are cleared: with the converted settings, they last only a few steps. Of the
 slow moments, all ranks take each chunk from its owner, in bfloat16. That is an eighth of the bytes
 of averaging both in float32. With several ranks per node, a chunk enters each node only once:
 

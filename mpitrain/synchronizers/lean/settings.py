@@ -1,6 +1,5 @@
 """Converts the optimizer's settings for `LeanDiLoCo`, and finds the outer gain that fits them."""
 
-from math import sqrt
 from typing import Any
 
 from torch import Tensor
@@ -16,6 +15,8 @@ ADAMS = "adam", "adamw"
 OUTER_MOMENTUM = 0.85
 BASE_RATE = 1 - OUTER_MOMENTUM  # of the dense one; the outer momentum supplies the rest
 MAX_RATE = 2 * BASE_RATE  # with more, the replicas drift too far apart within a round
+MAX_BETA = 0.3  # Adam's first; with 0.1, many replicas are unstable at high rates
+FEW_REPLICAS = 4  # with more, each sees so little of the batch that its second moments need longer
 UNCONVERTED_GAIN = BASE_RATE * GAIN  # settings that were converted for `OneBitDiLoCo` still fit
 
 
@@ -31,10 +32,10 @@ class LeanSettings:
         """Return the values that replace those of `group` in one update."""
         rule = self._rule_of(optimizer)
         noise = 1.0 if rule == "sgd" else self._noise.ratio
-        values = converted_values(rule, group, noise, self._rate(rule, group))
-        if rule in ADAMS:  # one replica's squared gradients are noisier, and need a longer average
+        values = converted_values(rule, group, noise, self._rate(rule, group), MAX_BETA)
+        if rule in ADAMS and self._noise.replicas > FEW_REPLICAS:
             first, second, *others = values["betas"]
-            values["betas"] = first, second ** (1 / sqrt(self._noise.replicas)), *others
+            values["betas"] = first, second ** (FEW_REPLICAS / self._noise.replicas), *others
         return values
 
     def outer_gains(self) -> dict[int, float]:

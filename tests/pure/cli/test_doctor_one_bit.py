@@ -8,7 +8,7 @@ from mpitrain.cli.doctor import one_bit, training_loops
 from mpitrain.comm import threaded
 from mpitrain.compressors import Int1
 from mpitrain.errors import ResultWarning
-from mpitrain.synchronizers.lean import narrow_update
+from mpitrain.synchronizers.lean import update
 
 
 def check(monkeypatch, folder, nodes, fault=lambda stage, model: stage, method="lean_diloco"):
@@ -42,7 +42,7 @@ def test_a_sound_run_passes(monkeypatch, tmp_path, nodes, method):
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "value"), [(Int1, "gain", 1.2), (narrow_update, "RESIDUAL_DECAY", 0.5)]
+    ("owner", "name", "value"), [(Int1, "gain", 1.2), (update, "RESIDUAL_DECAY", 0.5)]
 )
 def test_a_wrong_scale_or_residual_fails(monkeypatch, tmp_path, owner, name, value):
     monkeypatch.setattr(owner, name, value)

@@ -216,31 +216,28 @@ def test_a_ranks_own_state_dict_resumes_exactly(layout):
 
 
 @each_layout
-def test_two_rounds_are_those_of_float32_state_but_for_rounding(nodes, options):
-    def program(comm, method):
-        between = options.get("between", "nodes" if comm.node_count > 1 else "ranks")
-        net, opt = start(comm, method=method, **options | {"between": between})
+def test_two_rounds_are_those_of_float64_state_but_for_rounding(nodes, options):
+    def program(comm, **changes):
+        net, opt = start(comm, **options | changes)
         weights = train(net, opt, replica_of(comm, options), range(4))
         return torch.cat([x.flatten().float() for x in weights]), opt.traffic.residual
 
-    narrow, wide = (
-        run(len(nodes), partial(program, method=method), nodes=nodes)[0]
-        for method in (mt.LeanDiLoCo, mt.OneBitDiLoCo)
-    )
+    narrow = run(len(nodes), program, nodes=nodes)[0]
+    wide = run(len(nodes), partial(program, dtype=torch.float64), nodes=nodes)[0]
     # A rounding of 1 % flips about that share of the signs. A lost residual would flip a fifth.
     assert 0 < (narrow[0] - wide[0]).abs().mean() < 0.04 * wide[0].abs().mean()
     if "overlap" not in options:  # else an exchange is writing to it
         assert narrow[1] == pytest.approx(wide[1], rel=0.03)
 
 
-@pytest.mark.parametrize("dtype", [torch.float64, torch.complex64], ids=str)
-def test_wider_parameters_keep_their_state_in_full(dtype):
-    def program(comm, method):
-        return train(*start(comm, dtype, method, between="nodes"), comm.node, range(6))
+def test_complex_parameters_keep_their_momentum_in_full():
+    def program(comm):
+        net, opt = start(comm, torch.complex64, every=1)
+        return train(net, opt, comm.node, [0, 0])[2]
 
-    methods = mt.LeanDiLoCo, mt.OneBitDiLoCo
-    ends = (run(4, partial(program, method=method), nodes=(0, 0, 1, 1)) for method in methods)
-    torch.testing.assert_close(*ends, rtol=0, atol=0)
+    mean = 0.6 * (normal(0, 300) + normal(1, 300)) / 2
+    expected = (2 + 0.7) * mean + (2 + 0.7 * 1.85) * mean
+    torch.testing.assert_close(run(4, program, nodes=(0, 0, 1, 1))[0], expected + 0j)
 
 
 def test_a_residual_that_keeps_all_gets_a_warning():

@@ -1,0 +1,282 @@
+"""Measure the step efficiency of the recommended methods, for the table in docs/choosing.md.
+
+    python -m tests.step_efficiency FILE [METHOD ...]
+
+Step efficiency is the share of the steps in which dense training, with the same global batch, rate
+and schedule, reaches a method's held-out loss. It is interpolated in the logarithms, between dense
+runs of all, half and a quarter of the steps. So values below 0.25 are extrapolated.
+
+It trains the runs that the CSV file lacks, and prints the tables. docs/figures/step_efficiency.csv
+has our runs. Replicas are threads; dense training is plain torch. All use AdamW without clipping,
+and the schedule of `tests.worth`. The dense rates and `lean_diloco` were tuned on seeds 0 to 2.
+"""
+
+import copy
+import csv
+import math
+import re
+import sys
+import sysconfig
+from collections import Counter
+from functools import cache
+from itertools import pairwise
+from pathlib import Path
+from statistics import mean
+from typing import NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+import mpitrain as mt
+from mpitrain.cli.common import method_spec
+from mpitrain.comm import threaded
+
+STEPS, SEEDS = 600, (11, 12)
+METHODS = "lean_diloco", "one_bit_diloco", "int8", "int4"
+WITH_SAVES = " with saves"  # after a method: it saves every 50 steps
+HELD_OUT = 8192  # rows
+
+
+def python_source():
+    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    return bytearray().join(map(Path.read_bytes, files))
+
+
+def linear_layers(*widths):
+    """Return (shape, standard deviation) of each weight. Weights have a row per output."""
+    return [((outputs, inputs), inputs**-0.5) for inputs, outputs in pairwise(widths)]
+
+
+class Task:
+    """`rows()` returns the samples, and `loss(weights, rows)` the mean loss of some."""
+
+    is_divided = False  # each replica draws from its own part of the rows, in their order
+
+
+class Orbits(Task):
+    """A residual perceptron advances four coupled pendulums. The targets have no noise."""
+
+    weights = linear_layers(8, 64, 64, 64, 64, 8)
+    biases = torch.linspace(-1, 1, 64)
+
+    def rows(self):
+        initial = torch.randn(200_000, 8)
+        angles, speeds = initial[:, :4], initial[:, 4:]
+        for _ in range(20):
+            forces = torch.sin(angles.roll(1, dims=1) - angles) - torch.sin(angles)
+            speeds = speeds + 0.05 * forces
+            angles = angles + 0.05 * speeds
+        return torch.hstack([initial, angles, speeds])
+
+    def loss(self, weights, rows):
+        first, *blocks, last = weights
+        x = F.linear(rows[:, :8], first)
+        for block in blocks:
+            x = x + F.silu(F.linear(x, block, self.biases))
+        return F.mse_loss(F.linear(x, last), rows[:, 8:])
+
+
+class Flow(Task):
+    """Flow matching for 24 narrow clusters. The targets are mostly noise."""
+
+    weights = linear_layers(16, 96, 96, 96, 8)
+
+    def rows(self, count=400_000):
+        centers = torch.randn(24, 8)
+        points = centers[torch.randint(24, (count,))] + 0.05 * torch.randn(count, 8)
+        noise, times = torch.randn(count, 8), torch.rand(count, 1)
+        time_features = torch.cos(2 * times * torch.arange(8))
+        return torch.hstack([noise.lerp(points, times), time_features, points - noise])
+
+    def loss(self, weights, rows):
+        *hidden, last = weights
+        x = rows[:, :16]
+        for weight in hidden:
+            x = F.silu(F.linear(x, weight))
+        return F.mse_loss(F.linear(x, last), rows[:, 16:])
+
+
+class Bytes(Task):
+    """A transformer of two layers predicts the next byte of Python's standard library."""
+
+    weights = [((128, 32), 0.05), ((16, 32), 0.05), ((128, 32), 0.05)]
+    weights += [(shape, 0.07) for shape in [(96, 32), (32, 32), (128, 32), (32, 128)] * 2]
+
+    def rows(self):
+        text = torch.frombuffer(python_source(), dtype=torch.uint8)
+        return text.unfold(0, 17, 17).clamp(max=127).long()
+
+    def loss(self, weights, rows):
+        embedding, positions, head, *layers = weights
+        x = F.embedding(rows[:, :-1], embedding) + positions
+        for qkv, out, up, down in layers[:4], layers[4:]:
+            heads = F.linear(F.layer_norm(x, [32]), qkv).unflatten(2, (3, 2, 16))
+            y = F.scaled_dot_product_attention(*heads.permute(2, 0, 3, 1, 4), is_causal=True)
+            x = x + F.linear(y.transpose(1, 2).flatten(2), out)
+            x = x + F.linear(F.linear(F.layer_norm(x, [32]), up).relu(), down)
+        logits = F.linear(F.layer_norm(x, [32]), head)
+        return F.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten())
+
+
+class Words(Task):
+    """The next of 1,024 words from the last three. Most rows of the weights are seldom used."""
+
+    weights = [((1024, 24), 0.1), *linear_layers(72, 64, 24, 1024)]
+
+    def rows(self):
+        words = re.findall(rb"\w+|\S", bytes(python_source()))
+        numbers = {word: i for i, (word, _) in enumerate(Counter(words).most_common(1023))}
+        return torch.tensor([numbers.get(word, 1023) for word in words]).unfold(0, 4, 1)
+
+    def loss(self, weights, rows):
+        embedding, up, down, head = weights
+        x = F.embedding(rows[:, :3], embedding).flatten(1)
+        x = F.linear(F.linear(x, up).relu(), down)
+        return F.cross_entropy(F.linear(F.layer_norm(x, [24]), head), rows[:, 3])
+
+
+class WordsByFile(Words):
+    """Each replica reads other files."""
+
+    is_divided = True
+
+
+class WordsByLabel(WordsByFile):
+    """Each replica predicts other words."""
+
+    def rows(self):
+        rows = super().rows()
+        return rows[rows[:, 3].argsort(stable=True)]
+
+
+class Ratings(Task):
+    """Two embedding tables factorize a matrix, whose rows and columns differ in popularity."""
+
+    weights = [((1024, 16), 0.1)] * 2
+
+    def rows(self):
+        self.factors = torch.randn(2, 1024, 6) / 6**0.25
+        popularity = 1 / (10 + torch.randperm(1024))
+        return torch.multinomial(popularity, 2_000_000, replacement=True).view(-1, 2)
+
+    def loss(self, weights, rows):
+        def ratings(users, items):
+            return (F.embedding(rows[:, 0], users) * F.embedding(rows[:, 1], items)).sum(1)
+
+        return F.mse_loss(ratings(*weights), ratings(*self.factors))
+
+
+TASKS = {task.__name__: task for task in (*Task.__subclasses__(), WordsByFile, WordsByLabel)}
+
+
+class Case(NamedTuple):
+    task: str
+    replicas: int
+    batch: int  # of one replica
+    rate: float  # the best for dense training
+
+
+CASES = [
+    Case("Orbits", 4, 4, 0.008),
+    Case("Flow", 4, 8, 0.008),
+    Case("Bytes", 4, 2, 0.004),
+    Case("Flow", 4, 64, 0.016),
+    Case("Orbits", 4, 64, 0.032),
+    Case("Ratings", 4, 32, 0.02),
+    Case("Words", 4, 16, 0.016),
+    Case("Orbits", 32, 8, 0.032),
+    Case("Flow", 32, 8, 0.016),
+    Case("Bytes", 32, 2, 0.004),
+    Case("Words", 32, 4, 0.032),
+]
+
+
+@cache
+def make_task(name):
+    """Return the task, its held-out rows, and its training rows."""
+    torch.manual_seed(0)
+    task = TASKS[name]()
+    rows = task.rows()
+    held_out, others = torch.randperm(len(rows)).tensor_split([HELD_OUT])
+    return task, rows[held_out], rows[others.sort().values if task.is_divided else others]
+
+
+def train(name, replicas, batch, rate, method, steps, seed):
+    """Return the held-out loss."""
+    task, held_out, rows = make_task(name)
+    torch.manual_seed(seed)
+    model = nn.ParameterList(deviation * torch.randn(shape) for shape, deviation in task.weights)
+    count = len(rows) // replicas if task.is_divided else len(rows)
+    first = count * torch.arange(replicas)[:, None] if task.is_divided else 0
+    batches = rows[first + torch.randint(count, (steps, replicas, batch))]
+    method, saves, _ = method.partition(WITH_SAVES)
+
+    def adamw(model):
+        return torch.optim.AdamW(model, rate, (0.9, 0.99), weight_decay=0, fused=True)
+
+    def fit(model, optimizer, batches):
+        weights = list(model)
+        for step, rows in enumerate(batches):
+            factor = min((step + 1) / (0.05 * steps), 1, (steps - step) / (0.3 * steps))
+            optimizer.param_groups[0]["lr"] = rate * factor
+            optimizer.zero_grad()
+            task.loss(weights, rows).backward()
+            optimizer.step()
+            if saves and (step + 1) % 50 == 0:
+                optimizer.full_state_dict()
+
+    def program(comm):
+        replica, options = copies[comm.rank], method_spec.options(method)
+        inner = adamw(replica)
+        optimizer = mt.DistributedOptimizer(inner, replica, comm, schedule="at_end", **options)
+        fit(replica, optimizer, batches[:, comm.rank])
+        optimizer.synchronize()
+
+    if method == "dense":
+        fit(model, adamw(model), batches.flatten(1, 2))
+    else:
+        copies = [model, *(copy.deepcopy(model) for _ in range(replicas - 1))]
+        threaded.run(replicas, program, seconds=600, turns=True)
+    with torch.no_grad():
+        return task.loss(list(model), held_out).item()
+
+
+def cached(path, *run):
+    """Return `train(*run)` from the file, to which a new result is added."""
+    for *key, loss in csv.reader(path.read_text().splitlines()):
+        if key == list(map(str, run)):
+            return float(loss)
+    loss = float(f"{train(*run):.5g}")
+    with path.open("a") as file:
+        csv.writer(file, lineterminator="\n").writerow([*run, loss])
+    return loss
+
+
+def step_efficiency(path, case, method, seeds):
+    def log_loss(method, steps):
+        return mean(math.log(cached(path, *case, method, steps, seed)) for seed in seeds)
+
+    full, half, quarter = (log_loss("dense", STEPS // divisor) for divisor in (1, 2, 4))
+    loss = log_loss(method, STEPS)
+    gain_per_doubling = half - full if loss < half else quarter - half
+    return 0.5 * 2 ** ((half - loss) / gain_per_doubling)
+
+
+def report(path, methods):
+    for factor in 1, 2, 0.5:
+        print(f"{factor} times the best dense rate:", *methods)
+        for best in CASES:
+            case = best._replace(rate=factor * best.rate)
+            seeds = SEEDS if factor == 1 or case.replicas < 32 else SEEDS[:1]
+            shares = (step_efficiency(path, case, method, seeds) for method in methods)
+            print(*case, *(f"{share:.2f}" for share in shares), flush=True)
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    runs = Path(sys.argv[1])
+    if not runs.exists():
+        runs.write_text("task,replicas,batch,rate,method,steps,seed,loss\n")
+    report(runs, sys.argv[2:] or METHODS)
