@@ -36,6 +36,10 @@ class LeanSettings:
         if rule in ADAMS and self._noise.replicas > FEW_REPLICAS:
             first, second, *others = values["betas"]
             values["betas"] = first, second ** (FEW_REPLICAS / self._noise.replicas), *others
+        lr = values["lr"]
+        if update_rule(optimizer) is None and isinstance(lr, Tensor) and "weight_decay" in values:
+            # torchao would compile its step anew for each round's float.
+            values["weight_decay"] = lr.new_ones(()) * values["weight_decay"]
         return values
 
     def outer_gains(self) -> dict[int, float]:

@@ -201,3 +201,21 @@ def test_an_optimizer_without_betas_is_no_adam():
 def test_an_invalid_option_is_named(option):
     with pytest.raises(UsageError, match=next(iter(option))):
         mt.LeanDiLoCo(**option)
+
+
+def test_another_packages_adamw_with_a_tensor_rate_gets_no_changing_float():
+    """torchao's would compile its step anew for each."""
+    floats, decays = set(), set()
+
+    class Recording(OtherAdamW):
+        def step(self, closure=None):
+            (group,) = self.param_groups
+            values = group["lr"], group["weight_decay"], *group["betas"]
+            floats.add(tuple(value for value in values if isinstance(value, float)))
+            decays.add(float(group["weight_decay"]))
+            super().step()
+
+    make = partial(Recording, lr=torch.tensor(LR), weight_decay=DECAY)
+    trained(3, 8, make, synchronizer=mt.LeanDiLoCo(2, adjust_optimizer="adamw"))
+    assert len(floats) == 1 < len(decays)
+    assert max(decays) == pytest.approx(DECAY)

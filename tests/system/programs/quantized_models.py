@@ -34,6 +34,7 @@ METHODS = {
     "local_sgd": {"synchronizer": mt.LocalSGD(every=2)},
     "one_bit": {"synchronizer": mt.OneBitDiLoCo(adjust_optimizer=False)},
     "overlap": {"synchronizer": mt.OneBitDiLoCo(adjust_optimizer=False, overlap=True)},
+    "lean": {"synchronizer": mt.LeanDiLoCo(1, adjust_optimizer="adamw")},
 }
 CASES = {}
 
@@ -185,9 +186,9 @@ def float8_all_gather_changes_no_value_under_hsdp():
 @case
 def low_bit_optimizers_resume_exactly():
     check("4bit", mlp, torchao.optim.AdamW4bit, ("loop", "fsdp"))
-    check("8bit", mlp, torchao.optim.AdamW8bit, ("ddp", "fsdp"))
-    check("fp8", mlp, torchao.optim.AdamWFp8, ("hsdp", "fsdp"))
-    check("bitsandbytes", mlp, bitsandbytes.optim.AdamW8bit, ("loop",))
+    check("8bit", mlp, torchao.optim.AdamW8bit, ("ddp", "fsdp"), ("dense", "lean"))
+    check("fp8", mlp, torchao.optim.AdamWFp8, ("hsdp", "fsdp"), ("dense", "one_bit", "lean"))
+    check("bitsandbytes", mlp, bitsandbytes.optim.AdamW8bit, ("loop",), ("dense", "lean"))
     with pytest.warns(UserWarning, match="falls back") if comm.rank == 0 else nullcontext():
         resume(partial(Run, mlp, torchao.optim.AdamW8bit, "loop", "dear"), "dear")
 
