@@ -37,7 +37,8 @@ def average_optimizer_state(
     if a part has no mean: lists, integer tables, and quantized codes with their scales. Collective.
     Of the other state, only that is averaged which `equalize` leaves.
     """
-    return sum(_average_state(member, comm, equalize) for member in state_holders(optimizer))
+    with torch.inference_mode(False), torch.no_grad():  # the next step writes to copied state
+        return sum(_average_state(member, comm, equalize) for member in state_holders(optimizer))
 
 
 def _average_state(optimizer: Optimizer, comm: Comm, equalize: Equalize | None) -> int:

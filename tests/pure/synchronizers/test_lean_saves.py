@@ -280,3 +280,18 @@ def outer_momentum(opt):
     momentum = opt.full_state_dict()["mpitrain"]["method"]["kept"]["outer momentum"]
     assert all(tensor.any() for tensor in momentum.values())
     return copy.deepcopy(momentum)
+
+
+def test_state_that_a_save_under_inference_mode_has_copied_can_be_trained():
+    def program(comm):
+        net = torch.nn.ParameterList(torch.ones(2, 3) for _ in range(comm.size))
+        opt = mt.DistributedOptimizer(torch.optim.AdamW(net), net, comm, synchronizer="lean_diloco")
+        net[comm.rank].sum().backward()  # only this rank gets state for it
+        opt.step()
+        with torch.inference_mode():
+            opt.full_state_dict()
+        sum(net).sum().backward()
+        opt.step()
+        return [opt.state[param]["step"].item() for param in net]
+
+    assert run(3, program) == [[2, 2, 2]] * 3
