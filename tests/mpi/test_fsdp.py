@@ -503,6 +503,15 @@ def test_a_write_after_synchronize_is_kept(mesh, method):
     assert (whole(model.unused.weight) == 0.5).all()
 
 
+def test_a_write_to_one_shard_in_averaged_model_ends_the_round_of_all(mesh):
+    model, optimizer, state = build(mesh, None, mt.LeanDiLoCo(every=2))
+    train(model, optimizer, [0])
+    with state.averaged_model(), torch.no_grad():
+        model.head.weight.fill_(0.5)  # its second shard is empty
+    assert state.in_sync
+    assert (whole(model.head.weight) == 0.5).all()
+
+
 def test_the_mesh_decides_the_replicas_of_lean_diloco_also_on_several_nodes(meshes, monkeypatch):
     monkeypatch.setenv("GROUP_RANK", str(dist.get_rank() // 2))
     mesh = meshes.__wrapped__("gloo", shards=1)  # new groups, which find these nodes

@@ -56,7 +56,9 @@ class ModelAverage:
         buffers: Buffers,
         shardings: Mapping[str, int],
         meter: Meter | None = None,
+        sum_over_shards: Callable[[Tensor], object] = lambda values: None,
     ) -> None:
+        self._sum_over_shards = sum_over_shards
         self._meter = meter or Meter(comm.size)
         self._unmetered_comm, self._comm = comm, metered(comm, self._meter)
         self._rounds, self._buffers = rounds, buffers
@@ -117,10 +119,17 @@ class ModelAverage:
                 with self._training_mode():
                     trained = self._tensors.keys() & self._trained.keys()
                     changed = trained.difference(self._unchanged(self._trained))
-                    if any(self._comm.all_gather_object(bool(changed))):
+                    if self._on_any_rank(bool(changed)):
                         self.forget_evaluation()
                         self.synchronize()  # or the program's change would count as a local update
                     at_exit.close()
+
+    def _on_any_rank(self, is_written: bool) -> bool:
+        """Say whether any rank that ends its round with this one has written. Collective."""
+        count = torch.tensor([float(any(self._comm.all_gather_object(is_written)))], device="cpu")
+        if self._rounds.cheap_saves:  # the shards measure the noise together when a round ends
+            self._sum_over_shards(count)
+        return bool(count)
 
     def rewind_generators(self) -> None:
         """Let a save within `temporarily` store the generators from which training continues."""

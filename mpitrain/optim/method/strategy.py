@@ -144,7 +144,15 @@ class Strategy:
         trained = dict(zip(self._names, self._params, strict=True))
         buffers = self._model_buffers
         self.model_average = ModelAverage(
-            self._comm, self.rounds, model, trained, others, buffers, shardings, self._meter
+            self._comm,
+            self.rounds,
+            model,
+            trained,
+            others,
+            buffers,
+            shardings,
+            meter=self._meter,
+            sum_over_shards=self._sum_over_shards,
         )
         self.state.attach(
             optimizer=self._optimizer,
