@@ -30,14 +30,14 @@ from mpitrain.cli.compare.worth import worth_of
 from mpitrain.comm import threaded
 
 LOCAL = "local_sgd(every=14)+int4"  # the shortest rounds within 1 % of the bytes
-ONE_BIT, OVERLAP = "one_bit_diloco", "one_bit_diloco(overlap=True)"
+LEAN, OVERLAP, ONE_BIT = "lean_diloco", "lean_diloco(overlap=True)", "one_bit_diloco"
 
 
 class Task:
     """`data` is a tuple of tensors, whose first `held_out` rows are not trained on."""
 
     steps, seeds, max_norm = 600, (1, 2, 3), 1.0
-    methods = [(4, method) for method in (ONE_BIT, OVERLAP, LOCAL)]
+    methods = [(4, method) for method in (LEAN, OVERLAP, ONE_BIT, LOCAL)]
     mixes_samples = False  # as BatchNorm does
 
     def optimizer(self, params, rate, momentum):
@@ -76,7 +76,7 @@ class Text(Task):
     batch, held_out, width = 4, 512, 64
     dense = {1: (0.003, 0.7), 2: (0.0045, 0.7), 4: (0.0045, 0.7), 8: (0.0055, 0.7)}
     local = 0.0045, 0.9
-    methods = [*Task.methods, (8, ONE_BIT)]
+    methods = [*Task.methods, (8, LEAN), (8, ONE_BIT)]
 
     def __init__(self):
         files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
@@ -95,7 +95,7 @@ class Text(Task):
 class LargeText(Text):
     """The same with 1.1 M parameters."""
 
-    width, seeds, methods = 208, (1,), [(4, ONE_BIT), (4, LOCAL)]
+    width, seeds, methods = 208, (1,), [(4, LEAN), (4, ONE_BIT), (4, LOCAL)]
     dense = {2: (0.001, 0.7), 4: (0.001, 0.7)}
     local = 0.001, 0.9
 

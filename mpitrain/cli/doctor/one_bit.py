@@ -38,7 +38,7 @@ class Recipe(NamedTuple):
 
 
 RECIPES = {
-    "lean_diloco": Recipe(momentum=0.85, delta_weight=2, velocity_weight=0.7, residual_decay=0.9),
+    "lean_diloco": Recipe(momentum=0.8, delta_weight=1.5, velocity_weight=0.7, residual_decay=0.9),
     "one_bit_diloco": Recipe(0.75, delta_weight=1, velocity_weight=0.75, residual_decay=0.85),
 }
 

@@ -47,9 +47,9 @@ class LeanAveraging(Averaging):
         super().run(event, summary)
         self._noise.end_round()
 
-    def share_moments(self) -> None:
+    def share_moments(self, for_save: bool = False) -> None:
         """See `SharedMoments`. Collective."""
-        self._shared_moments.share(self._settings.adam_states())
+        self._shared_moments.share(self._settings.adam_states(), for_save)
 
     def gather_state(self) -> None:
         super().gather_state()

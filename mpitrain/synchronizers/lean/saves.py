@@ -41,5 +41,6 @@ class LeanSaves:
 
     def equalize_optimizer_state(self) -> None:
         tools = self._tools
-        self._method.share_moments()  # or a row that its owner has not used would get zeros
+        # Otherwise a row that its owner has not used would get zeros.
+        self._method.share_moments(for_save=True)
         average_optimizer_state(tools.optimizer, metered(tools.comm, tools.meter), self._equalize)

@@ -12,10 +12,10 @@ from mpitrain.utils.optimizer_list import parameters_of, state_holders
 from mpitrain.utils.subclasses import address_of
 
 ADAMS = "adam", "adamw"
-OUTER_MOMENTUM = 0.85
+OUTER_MOMENTUM = 0.8
 BASE_RATE = 1 - OUTER_MOMENTUM  # of the dense one; the outer momentum supplies the rest
 MAX_RATE = 2 * BASE_RATE  # with more, the replicas drift too far apart within a round
-MAX_BETA = 0.3  # Adam's first; with 0.1, many replicas are unstable at high rates
+MAX_BETA = 0.3  # Adam's first; with 0.1, high rates are less stable
 FEW_REPLICAS = 4  # with more, each sees so little of the batch that its second moments need longer
 UNCONVERTED_GAIN = BASE_RATE * GAIN  # settings that were converted for `OneBitDiLoCo` still fit
 

@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from mpitrain.comm.metered import metered_channel
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils import flatten
 from mpitrain.utils.dtensors import by_sharding, shard_of
@@ -29,10 +28,10 @@ class SharedMoments:
 
     def __init__(self, tools: Tools) -> None:
         self._tools = tools
-        self._channel = metered_channel(tools.open_channel("moments"), tools.comm, tools.meter)
+        self._channel = tools.open_channel("moments")
 
     @torch.no_grad()
-    def share(self, states: Mapping[int, dict[str, Any]]) -> None:
+    def share(self, states: Mapping[int, dict[str, Any]], for_save: bool) -> None:
         """Scale the moments in `states`, which are by parameter index. Collective.
 
         A rank may lack a parameter's moments, or have them in a form that we cannot scale. It then
@@ -43,15 +42,16 @@ class SharedMoments:
         moments = {i: _second_moments(states[i], params[i]) for i in indices}
         means = {i: _means(moments[i], params[i]) for i in indices}
         for group in by_sharding(indices, self._tools.shardings):
-            self._average([each for index in group for each in means[index]])
+            self._average([each for index in group for each in means[index]], for_save)
         for index, values in moments.items():
             if values is not None:
                 rows, columns = (each.to(values.device) for each in means[index])
                 _scale(values, rows, columns)
 
-    def _average(self, tensors: list[Tensor]) -> None:
+    def _average(self, tensors: list[Tensor], for_save: bool) -> None:
         for bucket in flatten.buckets(tensors):
             flat = flatten.join(bucket)
+            self._tools.meter.send(flat.nbytes, 2, other=for_save)
             wait_for_transfer(self._channel.all_reduce(flat, what="second moments"))
             for tensor, mean in flatten.split(flat, bucket):
                 tensor.copy_(mean)

@@ -1,9 +1,11 @@
 """The outer update of `LeanDiLoCo`, with the residual and the outer momentum in 8 bits.
 
-    d = gain * mean delta        v = 0.85 v + d        step = 2 d + 0.7 v
+    d = gain * mean delta        v = 0.8 v + d        step = 1.5 d + 0.7 v
 
-A steady delta moves the weights 1 / (1 - 0.85) times as far, as with Nesterov's d + 0.85 v. But
-more of the step answers to the latest round, which keeps it stable at high learning rates.
+A steady delta moves the weights 1 / (1 - 0.8) times as far, as with Nesterov's d + 0.8 v. But more
+of the step answers to the latest round, which damps the momentum at high learning rates. There is a
+limit: a delta that alternates moves them 1.5 + 0.7 / 1.8 times as far, and from 2 on, weights that
+converge within a round would oscillate.
 """
 
 from mpitrain.compressors.error_feedback import needs_residual_memory
@@ -18,14 +20,15 @@ from mpitrain.synchronizers.one_bit_diloco import OneBitUpdate
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.synchronizers.transports.compressed import CompressedTransport, bucket_compressor
 
-LOOKAHEAD = OUTER_MOMENTUM - 0.5
+DELTA_WEIGHT, VELOCITY_WEIGHT = 1.5, 0.7
+LOOKAHEAD = VELOCITY_WEIGHT / DELTA_WEIGHT
 RESIDUAL_DECAY = 0.9  # per round
 
 
 class LeanUpdate(OneBitUpdate):
     """Float64 and complex parameters keep their state in full precision."""
 
-    outer = DiLoCo(lr=2, momentum=OUTER_MOMENTUM)
+    outer = DiLoCo(lr=DELTA_WEIGHT, momentum=OUTER_MOMENTUM)
     narrow_momentum = True
 
     def __init__(

@@ -50,7 +50,7 @@ def plain_training(replicas, steps):
     anchor = torch.nn.utils.parameters_to_vector(nets[0]).detach()
     velocity, signal, ratios = 0, 1.0, [1.0, 1.0]
     for step in range(steps):
-        rate = 0.15 * min(ratios[-2], 2)
+        rate = 0.2 * min(ratios[-2], 2)
         for replica, (net, optimizer) in enumerate(zip(nets, optimizers, strict=True)):
             optimizer.param_groups[0].update(lr=LR * rate, weight_decay=DECAY / ratios[-2])
             optimizer.zero_grad()
@@ -62,9 +62,9 @@ def plain_training(replicas, steps):
         if step % 4 == 3:
             weights = torch.stack([torch.nn.utils.parameters_to_vector(net) for net in nets])
             deltas = weights.detach() - anchor
-            mean = deltas.mean(0) * 0.15 * ratios[-1] / rate
-            velocity = 0.85 * velocity + mean
-            anchor = anchor + 2 * mean + 0.7 * velocity
+            mean = deltas.mean(0) * 0.2 * ratios[-1] / rate
+            velocity = 0.8 * velocity + mean
+            anchor = anchor + 1.5 * mean + 0.7 * velocity
             for net in nets:
                 torch.nn.utils.vector_to_parameters(anchor.clone(), net)
             signal = (signal + (deltas.mean(0).square().mean() / deltas.square().mean()).item()) / 2

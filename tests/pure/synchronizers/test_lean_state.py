@@ -141,8 +141,8 @@ def plain_rounds(size, rounds):
         mean = one_bit(messages.mean(0))
         errors = torch.where(is_own, size * (messages.mean(0) - mean), totals - messages)
         residuals = torch.stack([rounded(error) for error in errors])
-        velocity = 0.85 * velocity + 0.6 * mean
-        weights, velocity = weights + 2 * 0.6 * mean + 0.7 * velocity, rounded(velocity)
+        velocity = 0.8 * velocity + 0.8 * mean
+        weights, velocity = weights + 1.5 * 0.8 * mean + 0.7 * velocity, rounded(velocity)
     return weights, velocity, residuals.norm(dim=1).tolist()
 
 
@@ -235,8 +235,8 @@ def test_complex_parameters_keep_their_momentum_in_full():
         net, opt = start(comm, torch.complex64, every=1)
         return train(net, opt, comm.node, [0, 0])[2]
 
-    mean = 0.6 * (normal(0, 300) + normal(1, 300)) / 2
-    expected = (2 + 0.7) * mean + (2 + 0.7 * 1.85) * mean
+    mean = 0.8 * (normal(0, 300) + normal(1, 300)) / 2
+    expected = (1.5 + 0.7) * mean + (1.5 + 0.7 * 1.8) * mean
     torch.testing.assert_close(run(4, program, nodes=(0, 0, 1, 1))[0], expected + 0j)
 
 
