@@ -23,6 +23,25 @@ from mpitrain.utils.optimizer_list import check_not_zero, state_holders
 class LeanDiLoCo:
     """Send about 1 % of the bytes, with the optimizer settings that you tuned for dense training.
 
+    Every few steps, the replicas average their parameter deltas with `Int1`, unless you give
+    another compressor, and take an outer step with momentum. Within each step it converts the
+    optimizer's settings, by the noise that it measures in the deltas. A save costs about 8 rounds,
+    because it clears residuals and first moments. A single replica trains as without it.
+    Memory: 1.5 copies of the parameters, which the ranks of a replica divide.
+
+    Args:
+        every: Steps per round. It sends 3.4 % / `every` of the bytes; longer rounds learn less.
+        overlap: Send one of `every` fragments during each step, and apply it a step late. Use it
+            if a third of the time is spent waiting. It needs another copy.
+        between: What a replica is. "auto" takes "nodes" if there are several, and else "ranks".
+            A node's ranks average their gradients in every step. Under FSDP2 the mesh decides.
+        adjust_optimizer: True converts torch's SGD, Adam, AdamW and Muon. "adamw" also takes any
+            other optimizer for an AdamW, such as that of bitsandbytes; "adam" is for one that adds
+            its weight decay to the gradient. False leaves the settings to you.
+
+    Raises:
+        UsageError: If an option is invalid. For an unknown optimizer, it says what to set.
+
     Example:
         `mt.DistributedOptimizer(optimizer, model, synchronizer="lean_diloco")`
     """

@@ -32,6 +32,8 @@ RESIDUAL_DECAY = 0.85  # per round; an outlier in a block would otherwise arrive
 class OneBitDiLoCo:
     """Send under 1 % of the bytes, with the optimizer settings that you tuned for dense training.
 
+    Prefer `LeanDiLoCo`, which continues its checkpoints.
+
     It is `DiLoCo(every, lr=1, momentum=0.75)` with the compressor `Int1`, unless you give another.
     Within each step it lowers the optimizer's momentum and converts its learning rate. A save or
     `synchronize()` within a round takes the exact mean of the replicas, as `averaged_model()` does.

@@ -157,7 +157,7 @@ def test_bfloat16_weights_keep_the_updates_that_dense_training_keeps(optimizer):
         return net[0].float().mean().item() - 0.02
 
     dense, lean = run(2, program)[0], run(2, partial(program, synchronizer="lean_diloco"))[0]
-    assert 0.6 * dense < lean < 1.2 * dense  # the outer momentum takes 20 steps to build up
+    assert 0.5 * dense < lean < 1.5 * dense  # each outer step is rounded to a few units, too
 
 
 class OtherAdamW(torch.optim.Optimizer):
