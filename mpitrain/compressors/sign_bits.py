@@ -184,7 +184,7 @@ class ScaledSigns(SignBits):
 class Int1(ScaledSigns):
     """Send one bit per value and per average, with error feedback for both: 1/29 of the bytes.
 
-    It is made for parameter deltas; see `OneBitDiLoCo`. The signs of a block of 256 share one
+    It is made for parameter deltas; see `LeanDiLoCo`. The signs of a block of 256 share one
     scale. Zeros stay exact only in aligned groups of 32. Small tensors are sent as bfloat16.
 
     Source: Tang et al., DoubleSqueeze (ICML 2019), with a larger scale.

@@ -16,8 +16,12 @@ from mpitrain.errors import UsageError
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.utils.traffic import megabytes
 
-RECIPE = "lean_diloco"  # the one synchronizer that is recommended unless others are named
-METHODS = f"bf16,int8,int4,power_sgd,top_k,gtop_k,{RECIPE},{RECIPE}(overlap=True)"
+METHODS = (
+    "bf16,int8,int4,power_sgd,top_k,gtop_k,local_sgd,local_sgd+int8,diloco,diloco+int8,"
+    "cocod,gossip,stale,one_bit_diloco,one_bit_diloco(overlap=True),"
+    "lean_diloco,lean_diloco(overlap=True)"
+)
+NODE_METHODS = ",one_bit_diloco(between='nodes'),one_bit_diloco(between='nodes',overlap=True)"
 STRAGGLER_METHODS = ",backup,asp"
 ALL = "all"
 DESCRIPTION = "Predict which schedule, compressor or synchronizer makes a training step faster."
@@ -50,8 +54,8 @@ def main(argv: list[str]) -> int:
         results[size] = predict_rows(
             args.step, args.options, cluster, speeds, args.slow, args.ddp_bucket_bytes
         )
-        if args.methods == ALL:
-            results[size] = only_usual_synchronizers(results[size], usual_methods(args))
+        if not args.methods or args.methods == ALL:
+            results[size] = only_usual_synchronizers(results[size], args)
     scaling = scaling_table(results) if len(results) > 1 else []
     details = detail_table(size, results[size], shared_links=1 < args.per_node < size)
     print("\n".join([*heading(args), *scaling, *details, *advice(results)]))
@@ -88,7 +92,8 @@ def resolve(args: Namespace) -> Namespace:
     args.traced = trace_profile.traced_ddp(args.profile)
     args.ddp = args.ddp or bool(args.traced)
     args.ddp_bucket_bytes = args.ddp * (args.traced.get("bucket_bytes") or ranking.DDP_BUCKET_BYTES)
-    methods = args.methods or usual_methods(args)
+    usual = METHODS + NODE_METHODS * (args.per_node > 1) + STRAGGLER_METHODS * (args.slow > 1)
+    methods = args.methods or usual
     args.options, known = {}, [*constants.METHODS, "threshold", "lasg"]
     for method in constants.METHODS if methods == ALL else method_spec.split(methods):
         args.options[method] = method_spec.options(method)
@@ -102,14 +107,12 @@ def resolve(args: Namespace) -> Namespace:
     return args
 
 
-def usual_methods(args: Namespace) -> str:
-    return METHODS + STRAGGLER_METHODS * (args.slow > 1)
-
-
-def only_usual_synchronizers(rows: list[Prediction], usual: str) -> list[Prediction]:
-    """Return `rows`, in which no synchronizer can be recommended that is not in `usual`."""
-    others = constants.SYNCHRONIZERS.keys() - method_spec.split(usual)
-    excluded = set(map(ranking.as_arguments, others))
+def only_usual_synchronizers(rows: list[Prediction], args: Namespace) -> list[Prediction]:
+    """Return `rows`, which can recommend only lean_diloco, and the remedies for any stragglers."""
+    usual = method_spec.split("lean_diloco" + STRAGGLER_METHODS * (args.slow > 1))
+    others = constants.SYNCHRONIZERS.keys() - usual
+    methods = (x for x in args.options if others.intersection(method_spec.part_names(x)))
+    excluded = set(map(ranking.as_arguments, methods))
     return [row._replace(min_speedup=inf) if row.arguments in excluded else row for row in rows]
 
 

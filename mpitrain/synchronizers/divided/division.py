@@ -57,7 +57,7 @@ class NodeDivision:
     params: Sequence[Tensor]
     codecs: Mapping[int, Compressor]
     meter: Meter
-    new_transport: Callable[[ResidualBuffer], CompressedTransport]  # with `hierarchy`
+    new_transport: Callable[[ResidualBuffer | None], CompressedTransport]  # with `hierarchy`
     keeps_pieces: bool = False  # for `Checkpoints`, which needs no whole tensors
     weights_differ: bool = False  # between the ranks of this node; see `compare_weights`
     layouts: list[ShardLayout] = field(default_factory=list)  # of each fragment

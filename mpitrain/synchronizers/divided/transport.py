@@ -81,7 +81,7 @@ class DividedTransport:
 
 def new_transports(
     division: NodeDivision,
-    buffers: Sequence[ResidualBuffer],
+    buffers: Sequence[ResidualBuffer | None],
     blocking: bool,
     register_state: Callable[[str, NamedState], None],
 ) -> list[DividedTransport]:
@@ -89,7 +89,7 @@ def new_transports(
     transports = [division.new_transport(buffer) for buffer in buffers]
     for transport in transports:
         transport.residuals.in_place = True  # an exchange of deltas is never rolled back
-    state = DividedResiduals(division, buffers)
+    state = DividedResiduals(division, [transport.residuals for transport in transports])
     register_state("moves", state)
     return [DividedTransport(division, transport, state, blocking) for transport in transports]
 

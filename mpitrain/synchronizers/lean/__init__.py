@@ -1,5 +1,7 @@
 """The parts that `LeanDiLoCo` adds to the round of `OneBitDiLoCo`.
 
+Its modules:
+
     averaging        the rounds, with `noise` and `shared_moments`
     noise            measures how much the replicas' deltas differ
     shared_moments   evens out Adam's second moments by rows and columns

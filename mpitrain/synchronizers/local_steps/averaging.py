@@ -17,7 +17,7 @@ import torch
 
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.comm.replicas import average_tensors, compare
-from mpitrain.compressors.error_feedback import ResidualBuffer, has_feedback
+from mpitrain.compressors.error_feedback import ResidualBuffer
 from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.replica import DividedReplica
 from mpitrain.synchronizers.divided.transport import new_transports
@@ -116,9 +116,9 @@ class OuterUpdate:
     def __init__(self, division: NodeDivision | None = None) -> None:
         self.division = division
 
-    def new_residuals(self) -> ResidualBuffer:
-        """Return the store for one fragment's residuals."""
-        return ResidualBuffer(has_feedback)
+    def new_residuals(self) -> ResidualBuffer | None:
+        """Return the store for one fragment's residuals; None leaves it to the transport."""
+        return None
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:
         """Expect fragments with these parameter indices, which may have no memory yet. Local."""
@@ -236,7 +236,7 @@ class Averaging(LocalMethod):
         self._transports: Sequence[Any] = (
             new_transports(division, buffers, not delay, tools.register_state)
             if division
-            else [tools.new_transport(buffer) for buffer in buffers]
+            else [tools.new_transport(x) if x else tools.new_transport() for x in buffers]
         )
         self._fragments: list[Fragment] = []
         self._rounds = self._age = 0  # the age is the steps of the current round
