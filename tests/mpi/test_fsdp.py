@@ -503,6 +503,14 @@ def test_a_write_after_synchronize_is_kept(mesh, method):
     assert (whole(model.unused.weight) == 0.5).all()
 
 
+def test_all_shards_of_all_replicas_measure_the_same_noise(mesh):
+    model, optimizer, state = build(mesh, None, mt.LeanDiLoCo(every=2), make_optimizer=adam)
+    train(model, optimizer, range(4))
+    ratios = [None] * dist.get_world_size()
+    dist.all_gather_object(ratios, state.state_dict()["rounds"]["way"]["noise"]["ratio"])
+    assert len(set(ratios)) == 1 and ratios[0] > 1
+
+
 def test_a_write_to_one_shard_in_averaged_model_ends_the_round_of_all(mesh):
     model, optimizer, state = build(mesh, None, mt.LeanDiLoCo(every=2))
     train(model, optimizer, [0])
