@@ -190,6 +190,13 @@ CASES = [
     Case("Bytes", 32, 2, 0.004),
     Case("Words", 32, 4, 0.032),
 ]
+HARD_CASES = [  # for the DiLoCos, with and without saves
+    Case("Orbits", 4, 64, 0.032),
+    Case("Words", 4, 16, 0.016),
+    Case("WordsByFile", 4, 16, 0.016),
+    Case("WordsByLabel", 4, 16, 0.016),
+    Case("Words", 32, 4, 0.032),
+]
 
 
 @cache
@@ -263,14 +270,21 @@ def step_efficiency(path, case, method, seeds):
     return 0.5 * 2 ** ((half - loss) / gain_per_doubling)
 
 
+def print_row(path, case, methods, seeds=SEEDS):
+    shares = (step_efficiency(path, case, method, seeds) for method in methods)
+    print(*case, *(f"{share:.2f}" for share in shares), flush=True)
+
+
 def report(path, methods):
     for factor in 1, 2, 0.5:
-        print(f"{factor} times the best dense rate:", *methods)
-        for best in CASES:
-            case = best._replace(rate=factor * best.rate)
+        print(f"{factor} times the best dense rate:", ", ".join(methods))
+        for case in CASES:
             seeds = SEEDS if factor == 1 or case.replicas < 32 else SEEDS[:1]
-            shares = (step_efficiency(path, case, method, seeds) for method in methods)
-            print(*case, *(f"{share:.2f}" for share in shares), flush=True)
+            print_row(path, case._replace(rate=factor * case.rate), methods, seeds)
+    dilocos = [x + saves for x in methods if "diloco" in x for saves in ("", WITH_SAVES)]
+    print("Saves and unequal data:", ", ".join(dilocos))
+    for case in HARD_CASES:
+        print_row(path, case, dilocos)
 
 
 if __name__ == "__main__":

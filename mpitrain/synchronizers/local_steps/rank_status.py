@@ -81,7 +81,7 @@ class StatusExchange:
         weights, used, with_state = (a != b for a, b in zip(high, low, strict=True))
         flags = bool(overflow), weights, with_state and not used
         summary = Summary(own, *progress, *self.untagged(steps), *timing, *scaler, *flags)
-        summary = summary._replace(sums=sums[2:].tolist())
+        summary = summary._replace(sums=tuple(sums[2:].tolist()))
         if events[0] != events[1] and not (asynchronous and partly_finished(summary)):
             raise UsageError(
                 f"ranks {sorted(ranks)} are at different points of a round: all ranks must call "
