@@ -10,6 +10,7 @@ The check does not know the layout: each weight must match the result for one of
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -73,8 +74,13 @@ class Sender(NamedTuple):
     ranks: int
 
 
-def reference(senders: Counter[Sender], owner: Sender, steps: int, method: str) -> float:
-    """Return the factor of the pattern after `steps` steps, in a block that `owner` owns."""
+def reference(
+    senders: Counter[Sender], owner: Sender, momentum_owner: Sender, steps: int, method: str
+) -> float:
+    """Return the factor of the pattern after `steps` steps, in a block that `owner` owns.
+
+    A save of `lean_diloco` keeps the optimizer's momentum of `momentum_owner`.
+    """
     recipe, others = RECIPES[method], senders - Counter([owner])
     kinds, counts = [owner, *others], torch.tensor([1, *others.values()], dtype=torch.float64)
     slopes, ranks = torch.tensor(kinds, dtype=torch.float64).T
@@ -93,8 +99,8 @@ def reference(senders: Counter[Sender], owner: Sender, steps: int, method: str) 
             residual[0] = mean - GAIN * mean
             velocity = recipe.momentum * velocity + GAIN * mean
             weight += recipe.delta_weight * GAIN * mean + recipe.velocity_weight * velocity
-        if step == SAVE_STEP and method == "lean_diloco":  # its save clears both
-            inner, residual = torch.zeros_like(inner), torch.zeros_like(residual)
+        if step == SAVE_STEP and method == "lean_diloco":
+            inner, residual = inner[kinds.index(momentum_owner)], torch.zeros_like(residual)
         elif step == SAVE_STEP:  # a save averages both
             inner, residual = counts @ (shares * inner), shares * (counts @ residual)
     return weight
@@ -111,7 +117,8 @@ def possible_results(nodes: Sequence[int], steps: int, method: str) -> Tensor:
     results = []
     for groups in (by_rank, by_node.values()) if len(by_node) > 1 else (by_rank,):
         senders = Counter(Sender(sum(group) / len(group), len(group)) for group in groups)
-        results += [reference(senders, owner, steps, method) for owner in senders]
+        pairs = product(senders, repeat=2)
+        results += [reference(senders, *owners, steps, method) for owners in pairs]
     return torch.tensor(results, dtype=torch.float64)
 
 

@@ -25,7 +25,7 @@ from mpitrain.utils.subclasses import data_of, has_only_codes, is_wrapper
 from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
 # Makes the tensors under one key of an optimizer's state equal on all ranks, or returns False.
-Equalize = Callable[[Optimizer, Any, Sequence[torch.Tensor]], bool]
+Equalize = Callable[[Any, Sequence[torch.Tensor]], bool]
 
 
 def average_optimizer_state(
@@ -62,7 +62,7 @@ def _average_state(optimizer: Optimizer, comm: Comm, equalize: Equalize | None) 
         items = [(key, states[i][key]) for i in group for key in sorted(states[i], key=str)]
         items = [(key, value) for key, value in items if _has_mean(value)]
         for key in dict(items):
-            if equalize and equalize(optimizer, key, [x for its, x in items if its == key]):
+            if equalize and equalize(key, [x for its, x in items if its == key]):
                 items = [(its, value) for its, value in items if its != key]
         nbytes += average_tensors([value for _, value in items], comm)
     return nbytes

@@ -1,8 +1,9 @@
 """Makes the replicas' optimizer state equal without averaging it.
 
-First moments are cleared: with the converted settings, they last only a few steps. Of the
-slow moments, all ranks take each chunk from its owner, in bfloat16. That is an eighth of the bytes
-of averaging both in float32. With several ranks per node, a chunk enters each node only once:
+Adam's first moments are cleared: with the converted settings, they last only a few steps. Of the
+other moments, all ranks take each chunk from its owner, in bfloat16. That is an eighth of the bytes
+of averaging both of Adam's in float32. SGD's momentum is not cleared, or a resume could not tell
+that optimizer from a new one. With several ranks per node, a chunk enters each node only once:
 
     batch    |   local rank 0    |   local rank 1    |
     owner    | node 0  | node 1  | node 0  | node 1  |
@@ -16,7 +17,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import SGD, Optimizer
 
 from mpitrain.synchronizers.lean.batches import batches
 from mpitrain.synchronizers.rounds import NodeGroups, Tools
@@ -25,7 +25,7 @@ from mpitrain.utils.digests import has_mean
 from mpitrain.utils.protocols import Comm
 
 # The maximum of amsgrad has the owners of "exp_avg_sq", so it remains the larger one.
-SECOND_MOMENTS = "exp_avg_sq", "max_exp_avg_sq"
+OWNED = "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer"
 
 
 class OwnedMoments:
@@ -35,14 +35,14 @@ class OwnedMoments:
         self._comm, self._meter, self._groups = tools.comm, tools.meter, tools.node_groups()
 
     @torch.no_grad()
-    def equalize(self, optimizer: Optimizer, key: Any, tensors: Sequence[Tensor]) -> bool:
-        """Make the `tensors` under `key` in its state equal, if they are known. Collective."""
+    def equalize(self, key: Any, tensors: Sequence[Tensor]) -> bool:
+        """Make the `tensors` under `key` in the state equal, if they are known. Collective."""
         if not all(has_mean(tensor) and not tensor.is_complex() for tensor in tensors):
             return False
-        if key == "exp_avg" or key == "momentum_buffer" and isinstance(optimizer, SGD):
+        if key == "exp_avg":
             for tensor in tensors:
                 tensor.zero_()
-        elif key in SECOND_MOMENTS or key == "momentum_buffer":  # Muon keeps most of its own
+        elif key in OWNED:
             for batch in batches((tensor,) for tensor in tensors):
                 self._take_from_owners([view for (view,) in batch])
         else:

@@ -62,7 +62,5 @@ def test_one_wrong_sign_on_one_rank_fails(monkeypatch, tmp_path):
 def test_a_resume_without_the_methods_state_fails(monkeypatch, tmp_path):
     monkeypatch.setattr(mt.DistributedOptimizer, "load_communication_state", lambda *_: [])
     with pytest.warns(ResultWarning, match="empty outer momentum"):
-        one_bit_result = check(monkeypatch, tmp_path / "one", (0, 0, 0), method="one_bit_diloco")
-    lean_result = check(monkeypatch, tmp_path / "lean", (0, 0, 0))
-    assert one_bit_result.startswith("FAIL wrong resume")
-    assert lean_result.startswith("FAIL wrong resume")
+        result = check(monkeypatch, tmp_path, (0, 0, 0))
+    assert result.startswith("FAIL wrong resume")

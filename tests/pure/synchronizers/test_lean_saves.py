@@ -194,7 +194,8 @@ def test_a_save_clears_first_moments_and_takes_the_others_from_their_owners():
     assert not after["exp_avg"].any() and after["step"] == 2
     for key in "exp_avg_sq", "max_exp_avg_sq":
         assert_equal(after[key], from_owners(before, key))
-    assert not moments_around_a_save(sgd)[1]["momentum_buffer"].any()
+    before, after = moments_around_a_save(sgd)
+    assert_equal(after["momentum_buffer"], from_owners(before, "momentum_buffer"))
 
 
 def test_a_row_that_only_another_replica_has_used_keeps_its_second_moment():
