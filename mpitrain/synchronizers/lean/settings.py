@@ -17,6 +17,7 @@ BASE_RATE = 1 - OUTER_MOMENTUM  # of the dense one; the outer momentum supplies 
 MAX_RATE = 2 * BASE_RATE  # with more, the replicas drift too far apart within a round
 MAX_BETA = 0.3  # Adam's first; with 0.1, high rates are less stable
 FEW_REPLICAS = 4  # with more, each sees so little of the batch that its second moments need longer
+MANY_REPLICAS = 32  # the most with which that was measured
 UNCONVERTED_GAIN = BASE_RATE * GAIN  # settings that were converted for `OneBitDiLoCo` still fit
 
 
@@ -33,9 +34,10 @@ class LeanSettings:
         rule = self._rule_of(optimizer)
         noise = 1.0 if rule == "sgd" else self._noise.ratio
         values = converted_values(rule, group, noise, self._rate(rule, group), MAX_BETA)
-        if rule in ADAMS and self._noise.replicas > FEW_REPLICAS:
-            first, second, *others = values["betas"]
-            values["betas"] = first, second ** (FEW_REPLICAS / self._noise.replicas), *others
+        replicas = min(self._noise.replicas, MANY_REPLICAS)
+        if replicas > FEW_REPLICAS and _has_wide_moments(optimizer, group):
+            first, second = values["betas"]
+            values["betas"] = first, second ** (FEW_REPLICAS / replicas)
         lr = values["lr"]
         if update_rule(optimizer) is None and isinstance(lr, Tensor) and "weight_decay" in values:
             # torchao would compile its step anew for each round's float.
@@ -68,7 +70,7 @@ class LeanSettings:
 
     def _rate(self, rule: str | None, group: Group) -> float:
         """Return the length of this round's steps, as a share of those in dense training."""
-        if any(map(_rounds_updates, group["params"])):
+        if _trains_16_bits(group):
             return 1.0  # shorter ones would be rounded away
         return BASE_RATE if rule == "sgd" else min(BASE_RATE * self._noise.ratio, MAX_RATE)
 
@@ -76,8 +78,13 @@ class LeanSettings:
         return [self._indices[id(param)] for param in group["params"] if id(param) in self._indices]
 
 
-def _rounds_updates(param: Tensor) -> bool:
-    return param.requires_grad and param.dtype.itemsize == 2
+def _trains_16_bits(group: Group) -> bool:
+    return any(param.requires_grad and param.dtype.itemsize == 2 for param in group["params"])
+
+
+def _has_wide_moments(optimizer: Any, group: Group) -> bool:
+    """Moments of 16 or 8 bits would round the updates of a longer average away."""
+    return update_rule(optimizer) in ADAMS and not _trains_16_bits(group)
 
 
 def _indices_by_id(tools: Tools) -> dict[int, int]:

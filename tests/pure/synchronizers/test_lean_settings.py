@@ -160,6 +160,18 @@ def test_bfloat16_weights_keep_the_updates_that_dense_training_keeps(optimizer):
     assert 0.5 * dense < lean < 1.5 * dense  # each outer step is rounded to a few units, too
 
 
+def test_moments_of_16_bits_keep_their_second_beta():
+    def program(comm):
+        net = torch.nn.ParameterList([torch.zeros(4), torch.zeros(4, dtype=torch.bfloat16)])
+        inner, betas = AdamW({"params": [param]} for param in net), []
+        groups = inner.param_groups
+        inner.register_step_pre_hook(lambda *_: betas.extend(x["betas"] for x in groups))
+        mt.DistributedOptimizer(inner, net, comm, synchronizer="lean_diloco").step()
+        return betas
+
+    assert run(5, program, turns=True)[0] == [(0.3, 0.999**0.8), (0.3, 0.999)]
+
+
 class OtherAdamW(torch.optim.Optimizer):
     """Keeps its moments under other keys than torch."""
 
