@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 
 HERE = Path(__file__).resolve().parent
 MARKERS = "osD^vP<X>"
-RECOMMENDED = {"int8", "one_bit_diloco"}  # in the guide
+RECOMMENDED = {"int8", "lean_diloco"}  # in the guide
 FEWER_RANKS = {"One rank alone": (3.34, ":"), "Dense on two ranks": (3.12, "-.")}  # loss, style
 # A label stands to the right of its point. These would collide there, and have offsets in points.
 OFFSETS = {
@@ -25,12 +25,13 @@ OFFSETS = {
     "int8": (8, 3),
     "lasg+top_k": (4, 10),
     "lasg": (6, 6),
+    "lean_diloco": (6, -9),
     "lion+majority_vote": (-6, 0),
     "local_sgd": (6, 4),
     "local_sgd(every=100)": (-4, 8),
     "natural": (2, -9),
     "one_bit_adam": (1, 13),
-    "one_bit_diloco": (6, -11),
+    "one_bit_diloco": (-8, -8),
     "qsgd": (8, -4),
     "scale_com": (1, -9),
     "sign": (-6, 0),

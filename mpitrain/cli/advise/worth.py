@@ -34,12 +34,9 @@ MEASURED = {
     "ssp": 1.5,
     "asp": 1.4,
 }
-# The mean of that task and those in docs/figures/worth.csv; `overlap` loses a tenth of it.
-MEASURED["one_bit_diloco"] = 3.0
-OVERLAPPED = {"one_bit_diloco": 2.7}
-# Assumed equal to one_bit_diloco's, whose round it shares.
-MEASURED["lean_diloco"] = MEASURED["one_bit_diloco"]
-OVERLAPPED["lean_diloco"] = OVERLAPPED["one_bit_diloco"]
+# The mean of that task and those in docs/figures/worth.csv; `overlap` loses up to a tenth of it.
+MEASURED |= {"lean_diloco": 3.2, "one_bit_diloco": 3.0}
+OVERLAPPED = {"lean_diloco": 3.1, "one_bit_diloco": 2.7}
 ROUND_EXPONENT = 0.8  # the waste grows with this power of `every`
 
 

@@ -5,7 +5,7 @@ time beyond a plain torch step and the messages, for 102 MB of parameters, on a 
 0.63 times as fast (2026-12-23); cocod, easgd, stale and ssp were compared with the others at 25 MB.
 Those of majority_vote and one_bit_adam are estimates from their encoding times beside one_bit's.
 fast_sgd and int1 are scaled from their ratios to top_k and int8. sparse_loco adds its codec to
-local_sgd, and one_bit_diloco to diloco. lean_diloco is assumed to be as fast as one_bit_diloco.
+local_sgd, and one_bit_diloco to diloco. lean_diloco is scaled from its ratio to one_bit_diloco.
 
 Sources: BytePS, docs/gradient-compression.md (ResNet-18, CIFAR-100); ColossalAI, pull request 5928
 (8 bits: BERT); Xie et al., LoCo (2407.04480); Alistarh et al., QSGD (NeurIPS 2017); the README of
@@ -71,7 +71,7 @@ COMPRESSORS = {
 SYNCHRONIZERS = {
     "local_sgd": Method(2.0, "published: may be less accurate (SlowMo)", 0.7),
     "diloco": Method(3.0, "published: on par in long runs (DiLoCo)", 0.6),
-    "lean_diloco": Method(1.5, "takes the settings of dense training", 0.44),
+    "lean_diloco": Method(1.5, "takes the settings of dense training", 0.33),
     "one_bit_diloco": Method(1.5, "takes the settings of dense training", 0.44),
     "sparse_loco": Method(4.0, "published: better than DiLoCo (SparseLoCo)", 0.28, 5.2),
     "cocod": Method(2.5, UNKNOWN, 0.85),
