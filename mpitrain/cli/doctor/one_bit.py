@@ -118,7 +118,7 @@ def possible_results(nodes: Sequence[int], steps: int, method: str) -> Tensor:
     for groups in (by_rank, by_node.values()) if len(by_node) > 1 else (by_rank,):
         senders = Counter(Sender(sum(group) / len(group), len(group)) for group in groups)
         pairs = product(senders, repeat=2)
-        results += [reference(senders, *owners, steps, method) for owners in pairs]
+        results += [reference(senders, owner, other, steps, method) for owner, other in pairs]
     return torch.tensor(results, dtype=torch.float64)
 
 
