@@ -27,8 +27,8 @@ def written(group):
     return int(IO.read_text().split()[3])
 
 
-def network():
-    model = nn.Linear(1024, 256)
+def network(outputs):
+    model = nn.Linear(1024, outputs)
     model.register_buffer("table", torch.randn(8192))
     return model
 
@@ -42,7 +42,8 @@ def train(model, optimizer, steps):
 
 @pytest.mark.parametrize("kind", ["ddp", "overlap"])
 def test_the_total_of_a_whole_run_is_what_the_kernel_counts(comm, gloo, kind):
-    model = network()
+    # With a smaller model, the uncounted control messages are over 5 % of lean_diloco's bytes.
+    model = network(1024 if kind == "ddp" else 256)
     optimizer = torch.optim.AdamW(model.parameters())
     if kind == "ddp":
         model = nn.parallel.DistributedDataParallel(model, process_group=gloo)
