@@ -61,6 +61,11 @@ def test_the_manual_lists_every_example_file_and_the_loop_first():
     assert listed[0] == "loop.py"
 
 
+def test_the_manual_shows_the_hydra_directory_of_the_example():
+    shown = re.search(r"(?s)```yaml\n(.*?)```", (ROOT / "docs" / "lightning.md").read_text())[1]
+    assert "dir: runs/" in shown and shown in (EXAMPLES / "lightning_hydra.yaml").read_text()
+
+
 def test_the_examples_use_only_the_names_of_the_api_page():
     sections = runpy.run_path(str(ROOT / "docs" / "api.py"))["SECTIONS"]
     public = {f"mpitrain.{name}" for names in sections.values() for name in names.split()}
