@@ -10,13 +10,11 @@ import torch
 from torch import Tensor
 
 from mpitrain.checkpoint.contents import rng
-from mpitrain.comm.replicas import average_differing, differing
-from mpitrain.errors import ResultWarning
+from mpitrain.comm.replicas import average_differing
 from mpitrain.optim.hooks.registered import RegisteredMethod
-from mpitrain.utils.digests import digest
 from mpitrain.utils.subclasses import address_of
 
-from .framework import callbacks, rank_zero_warn
+from .framework import callbacks
 
 
 class AveragingScope:
@@ -74,17 +72,9 @@ class AveragingScope:
         self._average(self._derived())
 
     def finish(self, written: Mapping[str, Tensor]) -> None:
-        """Average what hooks have `written` to the model at the end, and report other copies."""
+        """Average what hooks have `written` to the model at the end."""
         ignored = self._trainer.model.parameters_to_ignore
         self._average({name: x for name, x in written.items() if name not in ignored})
-        if self._local:
-            held = self._weights({each.state_key: vars(each) for each in self._trainer.callbacks})
-            if names := differing({name: digest(x) for name, x in held.items()}, self._method.comm):
-                rank_zero_warn(
-                    f"{names[0]} differs between ranks after local steps: if it is a moving "
-                    "average, return it from the callback's state_dict() to have it averaged",
-                    ResultWarning,
-                )
 
     def _average(self, tensors: Mapping[str, Tensor]) -> None:
         if self._local:

@@ -7,9 +7,11 @@ from collections.abc import Callable
 
 from mpitrain.checkpoint.storage import fence
 from mpitrain.utils.filesystem import revalidate
+from mpitrain.utils.log import get_logger
 
-from .framework import get_filesystem, rank_zero_warn
+from .framework import get_filesystem, rank_zero_only
 
+LOG = get_logger(__name__)
 HISTORY = "checkpoints.txt"  # the paths of the checkpoints that exist, oldest first
 
 
@@ -17,7 +19,7 @@ def find_newest(root: str, accept: Callable[[str], bool] = bool) -> str | None:
     """Return the complete checkpoint that was written last, of those that `accept` passes."""
     for path in reversed(read_history(root)):
         if is_truncated(path):
-            rank_zero_warn(f"skipping the truncated checkpoint {path!r}")
+            rank_zero_only(LOG.warning)("skipping the truncated checkpoint %r", path)
         elif accept(path):
             return path
     return None

@@ -13,12 +13,16 @@ from typing import Any
 
 from torch.serialization import get_unsafe_globals_in_checkpoint
 
+from mpitrain.utils.log import get_logger
+
 from . import internals
 from .framework import TorchCheckpointIO, get_filesystem, rank_zero_warn
 from .history import find_newest, is_truncated, read_history
 from .restart import savers
 
+LOG = get_logger(__name__)
 PATH_TYPES = (PosixPath, PurePosixPath)  # harmless to unpickle, but not on torch's list
+PATH_NAMES = {f"{kind.__module__}.{kind.__name__}" for kind in PATH_TYPES}
 Launcher = internals.Launcher  # pickled strategies of 0.3.0 name it
 
 
@@ -56,10 +60,7 @@ def find_last(trainer: Any, weights_only: bool | None, stopped: str) -> str:
         states = trainer.strategy.load_checkpoint(path, weights_only).get("callbacks", {}).values()
         saved = [x["dirpath"] for x in states if isinstance(x, dict) and x.get("dirpath")]
         if not (found := any(map(is_inside, saved))):
-            rank_zero_warn(
-                f"ckpt_path='last' skips {path!r}, whose ModelCheckpoint directories are {saved}: "
-                "if it is of this run, use MPITrainStrategy(resume=True)"
-            )
+            LOG.info("ckpt_path='last' skips %r, whose ModelCheckpoints save in %s", path, saved)
         return found
 
     if not find_newest(root, lambda x: Path(x).name.startswith(stopped) and is_of_this_run(x)):
@@ -83,19 +84,17 @@ def _default_folder(trainer: Any) -> str:
 
 
 def warn_if_unreadable(root: str, plugin: Any) -> bool:
-    """Return whether it has warned that the newest file holds what `weights_only` refuses."""
+    """Return whether it has warned that the newest file holds what a resume would refuse."""
     names = []
     if type(getattr(plugin, "checkpoint_io", plugin)) is TorchCheckpointIO:  # maybe asynchronous
         with suppress(Exception):  # a diagnostic must not end the run; the next save tries again
             path = read_history(root)[-1]
             with get_filesystem(path).open(path, "rb") as file:
-                names = sorted(get_unsafe_globals_in_checkpoint(file))
+                names = sorted(set(get_unsafe_globals_in_checkpoint(file)) - PATH_NAMES)
     if names:
-        only_paths = set(names) <= {f"{kind.__module__}.{kind.__name__}" for kind in PATH_TYPES}
-        reader = "Lightning without MPITrainStrategy" if only_paths else "the next start"
         rank_zero_warn(
-            f"{reader} cannot read {path!r} with torch's default weights_only=True, because it "
-            f"holds {', '.join(names)}: store plain values, use save_hyperparameters(ignore=...), "
-            "or pass weights_only=False to fit (LightningCLI: --weights_only false)"
+            f"the next start cannot read {path!r} with torch's default weights_only=True, because "
+            f"it holds objects such as {names[-1]}: pass weights_only=False to fit (LightningCLI: "
+            "--weights_only false), or leave them out, as with save_hyperparameters(ignore=...)"
         )
     return bool(names)

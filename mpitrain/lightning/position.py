@@ -12,11 +12,12 @@ from typing import Any
 
 from torch import Tensor
 
-from mpitrain.errors import ResultWarning
+from mpitrain.utils.log import get_logger
 
 from . import internals
-from .framework import PACKAGE, Callback, callbacks, is_overridden, rank_zero_warn
+from .framework import PACKAGE, Callback, callbacks, is_overridden, rank_zero_only
 
+LOG = get_logger(__name__)
 COUNTERS = ("ready", "started", "processed", "completed")
 REPEATABLE = (callbacks.GradientAccumulationScheduler, callbacks.StochasticWeightAveraging)
 MONITORING = (callbacks.EarlyStopping, callbacks.ModelCheckpoint)
@@ -95,7 +96,7 @@ class LoopPosition:
         self._repeat_epoch_start()
         self._rescale()
         if not (self._last and self._epoch_closed):
-            self._warn_of_partial_epoch()
+            self._enter_partial_epoch()
         if not (self._epoch_closed or self._within_batch):
             before_validation()
             self._finish_batch()
@@ -128,7 +129,8 @@ class LoopPosition:
                 scaled -= scaled % trainer.accumulate_grad_batches
             trainer.fit_loop.epoch_loop.batch_progress.current.increment_by(scaled - done)
 
-    def _warn_of_partial_epoch(self) -> None:
+    def _enter_partial_epoch(self) -> None:
+        """Drop the metrics of the whole epoch, and log what the checkpoint does not hold."""
         trainer, lost = self._trainer, []
         for name in self._entry.get("epoch_metrics", ()):
             lost.append(f"the epoch's value of {name!r} lacks the batches before the save")
@@ -138,7 +140,7 @@ class LoopPosition:
             lost.append("the gradients accumulated before the save are lost")
         if not self._last:
             lost += self._skipped("on_train_epoch_start")
-        self._warn(lost)
+        self._log(lost)
 
     def _finish_batch(self) -> None:
         trainer, loop = self._trainer, self._trainer.fit_loop.epoch_loop
@@ -162,7 +164,7 @@ class LoopPosition:
                 self._step_plateau("epoch")
         elif self._at_batch_end or self._missing([*monitoring, *trainer.lr_scheduler_configs]):
             # The program's own hooks may need outputs of batches that this start has not seen.
-            self._warn(self._skipped("on_train_epoch_end"))
+            self._log(self._skipped("on_train_epoch_end"))
             loop.epoch_progress.increment_processed()
             others = [each for each in trainer.callbacks if each not in monitoring]
             for callback in [*filter(is_builtin, others), *monitoring]:
@@ -176,7 +178,7 @@ class LoopPosition:
     def _step_plateau(self, interval: str) -> None:
         configs = [each for each in self._trainer.lr_scheduler_configs if each.interval == interval]
         if missing := self._missing(configs):
-            self._warn([f"a scheduler misses one step for lack of the metric {missing[0]!r}"])
+            self._log([f"a scheduler misses one step for lack of the metric {missing[0]!r}"])
         else:
             self._trainer.fit_loop.epoch_loop.update_lr_schedulers(interval, True)
 
@@ -192,13 +194,10 @@ class LoopPosition:
             if not is_builtin(owner) and is_overridden(hook, owner)
         ]
 
-    def _warn(self, lost: list[str]) -> None:
-        if lost:
-            rank_zero_warn(
-                f"the resumed epoch {self._epoch} may differ from an uninterrupted one: "
-                f"{'; '.join(lost)}. To avoid this, save at the end of an epoch",
-                ResultWarning,
-            )
+    def _log(self, lost: list[str]) -> None:
+        """These are no warnings: a preempted job cannot choose where it saves."""
+        for text in lost:
+            rank_zero_only(LOG.info)("resuming within epoch %d: %s", self._epoch, text)
 
 
 def is_builtin(callback: Callback) -> bool:

@@ -24,7 +24,7 @@ from mpitrain.checkpoint.experiment import check_name, note_requeue, note_result
 from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data.worker_signals import protect_if_loader
-from mpitrain.errors import NotInThisVersion, ResultWarning, UsageError
+from mpitrain.errors import NotInThisVersion, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.runtime import launch, steps
@@ -33,6 +33,7 @@ from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
 from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.subclasses import values_of
 from mpitrain.utils.torch_compat import module_metadata
 
@@ -46,12 +47,14 @@ from .framework import (
     Trainer,
     is_overridden,
     rank_zero_info,
+    rank_zero_only,
     rank_zero_warn,
 )
 from .history import append_history, find_newest, read_history
 from .loaders import PositionedLoader, has_our_sampler, reload_train_loader, set_epoch
 from .position import LoopPosition, describe_epoch, ends_epoch, validation_is_due
 
+LOG = get_logger(__name__)
 KEY = "mpitrain"
 STOPPED = "stopped-step="  # how the name of a checkpoint at a stop begins
 FINISHED = "finished-step="  # and of one at the end of training
@@ -475,8 +478,8 @@ class MPITrainStrategy(DDPStrategy):
             return self.broadcast(found)
         if searches and (newest := find_newest(root)) not in (None, str(named)):
             rank_zero_warn(
-                f"ckpt_path={str(named)!r} overrides resume=True: leave it out to continue from "
-                f"the newest checkpoint, {newest!r}"
+                f"ckpt_path={str(named)!r} overrides resume=True, also after a requeue: leave it "
+                f"out to continue from the newest checkpoint, {newest!r}, or pass resume=False"
             )
         return path
 
@@ -507,11 +510,9 @@ class MPITrainStrategy(DDPStrategy):
             stays_divided = self.keep_divided or state.stays_divided
             with state.keeping_pieces() if stays_divided else nullcontext():
                 self.method.load_state_dict(method_state)
-        elif method_state is not None and method_state["kept"]:
-            rank_zero_warn(
-                "the checkpoint's residuals or outer momentum are dropped: MPITrainStrategy has no "
-                "compressor or synchronizer",
-                ResultWarning,
+        elif method_state is not None:
+            rank_zero_only(LOG.info)(
+                "dropping the checkpoint's method state: this run has no compressor or synchronizer"
             )
 
     def _resume(self, entry: dict[str, Any]) -> None:

@@ -35,11 +35,12 @@ from mpitrain.transformers import checkpoints, internals
 from mpitrain.transformers.resume import Start, export_state, restore_state, say, stream_position
 from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import reshard, shard_of
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.private_names import is_available, require
 from mpitrain.utils.subclasses import values_of
 from mpitrain.utils.torch_compat import unwrapped_name
-from mpitrain.utils.user_code import warn
 
+LOG = get_logger(__name__)
 LOADER_METHODS = "get_train_dataloader", "get_eval_dataloader", "get_test_dataloader"
 WEIGHT_METHODS = internals.LOAD_MODEL, internals.LOAD_BEST_MODEL
 
@@ -221,10 +222,7 @@ class Callback(TrainerCallback):
             for name in ddp.parameters_to_ignore if ddp else ():
                 tensors.pop(name, None)
             if names := average_differing(tensors, self.hook.comm):
-                self._warn(
-                    f"{len(names)} tensors, such as {names[0]!r}, differed between ranks after "
-                    "training and were averaged; a callback's own copies of them still differ"
-                )
+                self._log(f"averaged {len(names)} tensors, such as {names[0]!r}, after training")
         self._monitor.saved(state.global_step)  # progress, even with save_strategy="no"
         self._monitor.finished()
         self._monitor = self._unsaved = None
@@ -237,7 +235,7 @@ class Callback(TrainerCallback):
         if not has_method:
             self._model = model
         elif model is None:
-            self._warn("the compressor and synchronizer are not used in a single process")
+            self._log("the compressor and synchronizer are not used in a single process")
         elif model is self._model and self.hook is not None:
             # The weights may have been replaced, as by the best model. That is no local update.
             self.hook.load_state_dict(self.hook._own_state())
@@ -253,12 +251,12 @@ class Callback(TrainerCallback):
         sharded = (checkpoint.folder / checkpoints.KEY).is_dir()
         if self.hook is None:
             if sharded or saved is not None:
-                self._warn(f"dropping the method state in {name!r}: no method is active")
+                self._log(f"dropping the method state in {name!r}: no method is active")
         elif saved is not None:
             with self.hook._strategy.state.keeping_pieces():
                 self.hook.load_state_dict(saved)
         elif not (sharded and checkpoints.load_sharded_method(self.hook, checkpoint.folder)):
-            self._warn(f"{name!r} has no method state; the method starts from zero")
+            self._log(f"{name!r} has no method state; the method starts from zero")
 
     def _prepare(self, args: Any, state: TrainerState, control: Any, exits: bool) -> None:
         """Get ready for what follows a step or an epoch."""
@@ -330,9 +328,9 @@ class Callback(TrainerCallback):
         self._overrides.callback(setattr, args, name, getattr(args, name))
         setattr(args, name, value)
 
-    def _warn(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         if self._trainer.is_world_process_zero():
-            warn(text)
+            LOG.info("%s", text)
 
 
 class _FirstCallback(TrainerCallback):

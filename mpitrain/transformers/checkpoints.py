@@ -43,8 +43,9 @@ from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.process_group import comm_of
 from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem
-from mpitrain.utils.user_code import warn
+from mpitrain.utils.log import get_logger
 
+LOG = get_logger(__name__)
 TRAINER_STATE, OPTIMIZER = "trainer_state.json", "optimizer.pt"
 TORCH_FILES = [OPTIMIZER, "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model*.bin"]
 TORCH_FILES += ["optimizer.bin"]  # of FSDP
@@ -80,7 +81,7 @@ def find_all(output_dir: Path, quiet: bool = False) -> list[Saved]:
             found.append(read(folder))
         except (FileNotFoundError, ValueError):
             if not quiet:
-                warn(f"skipping the incomplete checkpoint {str(folder)!r}: {find_defect(folder)}")
+                _log_skipped(folder, find_defect(folder))
     return sorted(found, reverse=True)
 
 
@@ -96,13 +97,17 @@ def newest_complete(found: list[Saved]) -> Saved | None:
     for saved in found:
         folder = saved.folder
         if defect := find_defect(folder):
-            warn(f"skipping the incomplete checkpoint {str(folder)!r}: {defect}")
+            _log_skipped(folder, defect)
         elif saving_marker(folder.parent, saved.step).exists():
-            warn(f"{str(folder)!r} may lack a rank's random generators: its save did not finish")
+            LOG.warning("%r may lack a rank's random state: its save did not finish", str(folder))
             unfinished = unfinished or saved
         else:
             return saved
     return unfinished  # better than step 0: Trainer may have deleted the older ones
+
+
+def _log_skipped(folder: Path, defect: str) -> None:
+    LOG.warning("skipping the incomplete checkpoint %r: %s", str(folder), defect)
 
 
 def order_for_rotation(found: list[Saved]) -> None:
@@ -153,7 +158,7 @@ def save_final(trainer: Trainer, metrics: dict[str, float]) -> None:
             trainer.state.stateful_callbacks[KEY].update(after=after, metrics=dict(metrics))
             trainer.state.save_to_json(str(folder / TRAINER_STATE))
     except Exception as error:  # the program may have its own way to save the trained model
-        warn(f"cannot save {str(folder)!r}, so another start may train again: {error}")
+        LOG.warning("cannot save %r, so another start may train again: %s", str(folder), error)
     trainer.accelerator.wait_for_everyone()
 
 

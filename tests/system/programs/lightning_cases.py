@@ -44,6 +44,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.tuner import Tuner
 from lightning.pytorch.utilities import CombinedLoader
 from scheduler_signal import signal_every_process
+from strict import logged, quiet
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SubsetRandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -472,7 +473,10 @@ def history():
         assert last_checkpoint(trainer) == str(path)
     for size in (newest.stat().st_size - 1, 10, 0):
         os.truncate(newest, size)
-        assert last_checkpoint(trainer) == str(older)
+        with warnings.catch_warnings(), logged(logging.WARNING) as texts:
+            warnings.simplefilter("error", mt.errors.MPITrainWarning)
+            assert last_checkpoint(trainer) == str(older)
+        assert RANK or texts == [f"skipping the truncated checkpoint {str(newest)!r}"]
     for path in (newest, root / "checkpoints.txt"):
         path.unlink()
         path.symlink_to(path)
@@ -761,7 +765,7 @@ def last_in_shared_root():
         assert fit_last("sweep", Module(), {}, logger=True, max_steps=1).ckpt_path is None
     for start in by_dirpath, by_version:
         stopped = last_checkpoint(start(0, Module(signal_at=0)))
-        with warns("skips .*stopped-step"):
+        with quiet():
             assert start(1, Module()).ckpt_path is None
         assert start(0, Module()).ckpt_path == stopped
 
@@ -780,11 +784,11 @@ def unreadable():
 
     assert not reports("plain value", "data")
     assert not reports("trusted", torch.nn.Tanh(), weights_only=False)
-    module, path = reports("module", torch.nn.Tanh()), reports("path", Path("data"))
-    assert len(module) == len(path) == (RANK == 0)
+    assert not reports("path", Path("data"))
+    module = reports("module", torch.nn.Tanh())
+    assert len(module) == (RANK == 0)
     if RANK == 0:
         assert re.match("the next start .*unused.ckpt.*Tanh", module[0])
-        assert re.match("Lightning without .*PosixPath", path[0])
     with pytest.raises(pickle.UnpicklingError):
         reports("module", torch.nn.Tanh(), weights_only=None)
     reports("module", torch.nn.Tanh(), weights_only=False)
@@ -840,7 +844,7 @@ def whole_epochs():
 
 
 def partial_epochs():
-    """What a resume cannot make up is named, and hooks do not run without their outputs."""
+    """What a resume cannot make up is logged, and hooks do not run without their outputs."""
 
     class Collecting(Module):
         def on_train_epoch_start(self):
@@ -854,8 +858,9 @@ def partial_epochs():
 
     for at, hook, metric in [(1, "start", "value of 'mean' lacks"), (STEPS // 2, "end", "")]:
         whole = fit(hook, Collecting(), {}, callbacks=[SaveAt(at)])
-        with warns(f"{metric}.*Collecting.on_train_epoch_{hook} is not"):
+        with logged() as texts:
             resumed = fit(hook, Collecting(), {}, ckpt_path=out / backend / hook / "unused.ckpt")
+        assert RANK or re.search(f"{metric}.*Collecting.on_train_epoch_{hook} is not", str(texts))
         assert torch.equal(flat(resumed.model), flat(whole.model))
 
 
@@ -913,8 +918,7 @@ def derived_weights():
         assert_replicas_equal(module)
         return flat(module)
 
-    with warns("UndeclaredAverage.average differs"):
-        run("own average", UndeclaredAverage())
+    run("own average", UndeclaredAverage())
     first, again = (run("swa", StochasticWeightAveraging(0.1, 1)) for _ in range(2))
     assert torch.equal(first, again)
     run("longer", EMAWeightAveraging(decay=0.5), max_steps=STEPS - 2)

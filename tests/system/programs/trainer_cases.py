@@ -5,6 +5,7 @@ They share one launch, because importing Transformers takes longer than all of t
 
 import copy
 import gc
+import logging
 import math
 import os
 import shutil
@@ -23,6 +24,7 @@ import torch.distributed as dist
 from accelerate_resume import check_exact_resume, check_gained_method
 from safetensors.torch import load_file
 from scheduler_signal import signal_every_process
+from strict import logged, quiet
 from transformers import (
     BertConfig,
     EarlyStoppingCallback,
@@ -538,7 +540,9 @@ def weights_that_a_callback_writes_at_the_end_are_averaged_and_kept():
             model.first.weight.data[:] = self.total / 2
 
     first, again = (make("derived", Average, max_steps=2, save_strategy="steps") for _ in range(2))
-    count_steps(first, "'first.weight', differed between ranks", **DILOCO)
+    with logged() as texts:
+        count_steps(first, **DILOCO)
+    assert RANK or "such as 'first.weight', after training" in str(texts)
     mean = sum(everywhere(first.pop_callback(Average).total / 2)) / SIZE
     torch.testing.assert_close(first.model.first.weight.data, mean)
     assert count_steps(again, **DILOCO) == 0 and torch.equal(flat(again.model), flat(first.model))
@@ -548,7 +552,9 @@ def weights_that_a_callback_writes_at_the_end_are_averaged_and_kept():
 def a_result_that_cannot_be_saved_is_still_returned():
     trainer = make("tied", max_steps=1)
     trainer.model.alias = trainer.model.first  # safetensors refuses shared tensors
-    assert count_steps(trainer, "another start may train again") == 1
+    with logged(logging.WARNING) as texts:
+        assert count_steps(trainer) == 1
+    assert RANK or "another start may train again" in str(texts)
 
 
 @case
@@ -577,9 +583,9 @@ def incomplete_checkpoints_are_skipped():
         train(make("killed"), resume_from_checkpoint=out / "checkpoint-8")
     seen = []
     steps = At(range(STEPS + 1), seen.append)
-    with warnings.catch_warnings(record=True) as caught:
+    with logged(logging.WARNING) as texts:
         assert torch.equal(trained(make("killed", steps, **options), **TOP_K), final)
-    assert len(seen) == 6 and sum("incomplete" in str(w.message) for w in caught) == 3 * (RANK == 0)
+    assert len(seen) == 6 and sum("incomplete" in text for text in texts) == 3 * (RANK == 0)
     for path in (out / "checkpoint-4" / name for name in ("model.safetensors", "scheduler.pt")):
         on_rank_0(lambda path=path: os.truncate(path, path.stat().st_size - 30))
         with pytest.raises(mt.errors.Damaged, match=f"{path.name} is truncated"):
@@ -597,8 +603,7 @@ def a_save_that_a_rank_did_not_finish_is_the_last_choice():
 
     def resumed_steps():
         seen = []
-        with warnings.catch_warnings(record=True):
-            train(make("unfinished", At(range(STEPS + 1), seen.append), max_steps=5))
+        train(make("unfinished", At(range(STEPS + 1), seen.append), max_steps=5))
         forget_end("unfinished")
         return len(seen)
 
@@ -642,12 +647,12 @@ def a_save_requested_in_on_log_or_on_evaluate_is_complete():
 
 
 @case
-def missing_or_dropped_method_state_is_reported():
+def missing_or_dropped_method_state_is_logged():
     for first, second, text in ({}, TOP_K, "no method state"), (TOP_K, {}, "dropping"):
         train(make(text, save_at(2), max_steps=3), **first)
-        with warnings.catch_warnings(record=True) as caught:
+        with logged() as texts:
             train(make(text, max_steps=4), **second)
-        assert any(text in str(each.message) for each in caught) == (RANK == 0)
+        assert any(text in each for each in texts) == (RANK == 0)
 
 
 @case
@@ -843,9 +848,10 @@ class ForgetMomentum(TrainerCallback):
         optimizer.state.clear()
 
 
-def one_process_warns_that_the_method_is_unused():
-    with pytest.warns(UserWarning, match="single process"):
+def one_process_logs_that_the_method_is_unused():
+    with quiet(), logged() as texts:
         torch.testing.assert_close(trained(make("alone"), **TOP_K), reference(None))
+    assert "single process" in str(texts)
     forget_end("alone")
     step = stop("alone", 2, {})
     assert torch.equal(trained(make("alone")), trained(make("alone2", save_at(step))))
