@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -64,7 +65,7 @@ class Start(NamedTuple):
 
 def say(trainer: Trainer, text: str) -> None:
     if trainer.is_world_process_zero():
-        note(f"mpitrain: {text}")
+        note(f"mpitrain: {text}", logging.INFO)
 
 
 def plan_start(

@@ -26,10 +26,10 @@ def log_result(logger: logging.Logger, text: str, *values: object) -> None:
         logger.warning(text, *values, stacklevel=2)
 
 
-def note(text: str) -> None:
+def note(text: str, level: int = logging.WARNING) -> None:
     """Write a line to stderr, or log it if the program has configured ROOT."""
     if ROOT.handlers or ROOT.level:
-        get_logger("mpitrain.runtime").warning("%s", text)
+        get_logger("mpitrain.runtime").log(level, "%s", text)
     elif _find_action(text, MPITrainUserWarning, MPITrainWarning) != "ignore":
         write_line(text)
 
