@@ -438,6 +438,11 @@ def has_running_workers(loader: Any) -> bool:
     return loader.persistent_workers and getattr(loader, "_iterator", None) is not None
 
 
+def workers_of(loader: Any) -> Any:
+    """Return the processes of a loader whose workers run; one None if they are unknown."""
+    return getattr(loader._iterator, "_workers", [None])
+
+
 def wrap_worker_init(loop: Any, args: tuple[Any, ...], wrapper: Any) -> tuple[Any, ...] | None:
     """Return the `args` with which a worker's `loop` calls wrapper(worker_init_fn, worker).
 
