@@ -16,6 +16,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import chain, islice
 from multiprocessing.context import BaseContext
 from multiprocessing.process import BaseProcess
 from typing import Any, TypeVar
@@ -40,8 +41,8 @@ def protect_workers(loader: Loader) -> Loader:
     """Let a DataLoader's workers survive a stop signal, so that their rank can save. Local.
 
     They ignore SIGINT, SIGTERM, SIGUSR1 and SIGUSR2, and end with their rank. The start method,
-    seeds and `worker_init_fn` are kept. `Sampler.batches` and the adapters for Transformers and
-    Lightning do this for their loaders.
+    seeds and `worker_init_fn` are kept. The adapters for Transformers and Lightning do this for
+    their loaders, and `Sampler.batches` for the workers that it starts.
 
     Args:
         loader: A DataLoader, before its first loop or `state_dict()`. It is changed in place.
@@ -57,36 +58,54 @@ def protect_workers(loader: Loader) -> Loader:
     """
     if not isinstance(loader, DataLoader):
         raise UsageError(f"loader={loader!r:.60}: pass the torch DataLoader, before you wrap it")
-    return _protect(loader, is_loop_next=False)
+    inner = _loader_with_workers(loader)
+    if inner is not None and _has_unprotected_workers(inner):
+        warn(
+            "this DataLoader's workers run already, so a stop signal would end the job without "
+            "a save: call mt.protect_workers(loader) before its first loop or state_dict()"
+        )
+    return protect_if_loader(loader)
 
 
 def protect_if_loader(loader: Loader) -> Loader:
-    """Like `protect_workers`, but return any other iterable unchanged."""
-    return _protect(loader, is_loop_next=True)
-
-
-def _protect(loader: Loader, is_loop_next: bool) -> Loader:
-    """With `is_loop_next`, ignore running workers that the next loop replaces."""
-    inner = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
-    if not (isinstance(inner, DataLoader) and getattr(inner, "num_workers", None)):
-        return loader
-    if not isinstance(inner.multiprocessing_context, _WorkerContext):
+    """Like `protect_workers`, but do not warn, and return any other iterable unchanged."""
+    inner = _loader_with_workers(loader)
+    if inner is not None and not isinstance(inner.multiprocessing_context, _WorkerContext):
         inner.multiprocessing_context = _WorkerContext(inner.multiprocessing_context)
-        if (
-            torch_compat.has_running_workers(inner)
-            or stateful_loader.has_workers_for_next_loop(inner)
-            or (stateful_loader.has_unfinished_loop(inner) and not is_loop_next)
-        ):
-            warn(
-                "this DataLoader's workers run already, so a stop signal would end the job without "
-                "a save: call mt.protect_workers(loader) before its first loop or state_dict()"
-            )
     return loader
 
 
 def start(loader: Any) -> Iterator[Any]:
-    """Return `iter(loader)`. Workers that this starts leave requests to stop to their rank."""
-    return iter(protect_if_loader(loader))
+    """Return `iter(loader)`. Workers that this starts leave requests to stop to their rank.
+
+    The loader gets its own context back, because a program may copy it to a loader without workers.
+    """
+    inner = _loader_with_workers(loader)
+    if inner is None:
+        return iter(loader)
+    own = inner.multiprocessing_context
+    try:
+        items = iter(protect_if_loader(loader))
+        first = list(islice(items, 1))  # a wrapper may start the workers only now
+    finally:
+        inner.multiprocessing_context = own
+    return chain(iter(first), items)
+
+
+def _loader_with_workers(loader: Any) -> Any:
+    inner = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
+    return inner if isinstance(inner, DataLoader) and getattr(inner, "num_workers", 0) else None
+
+
+def _has_unprotected_workers(loader: Any) -> bool:
+    is_running = (
+        torch_compat.has_running_workers(loader)
+        or stateful_loader.has_workers_for_next_loop(loader)
+        or stateful_loader.has_unfinished_loop(loader)
+    )
+    return is_running and not all(
+        isinstance(worker, _ProtectedProcess) for worker in torch_compat.workers_of(loader)
+    )
 
 
 class _WorkerContext(BaseContext):

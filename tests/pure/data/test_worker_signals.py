@@ -29,6 +29,21 @@ def test_workers_survive_sigterm_in_every_loop(kind):
     assert list(loader) == list(mt.protect_workers(loader)) == [[0], [1]]
 
 
+class LazyLoader(DataLoader):
+    def __iter__(self):
+        yield from super().__iter__()
+
+
+@pytest.mark.parametrize("kind", [DataLoader, LazyLoader])
+def test_batches_protects_its_loop_and_leaves_the_loaders_context(kind):
+    sampler = mt.Sampler(2, 1, shuffle=False)
+    loader = kind(range(2), batch_sampler=sampler, collate_fn=signal_worker, **FORKED)
+    context = loader.multiprocessing_context
+    for _ in sampler.epochs(1):
+        seen = [(batch, loader.multiprocessing_context) for _, batch in sampler.batches(loader)]
+    assert seen == [([0], context), ([1], context)]
+
+
 def test_a_stuck_worker_ends_with_its_loop(monkeypatch):
     def hang(batch):
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # as if in C code
@@ -59,9 +74,9 @@ def test_it_says_what_it_cannot_protect():
     ("use", "protect", "warns"),
     [
         (StatefulDataLoader.state_dict, mt.protect_workers, True),
-        (StatefulDataLoader.state_dict, worker_signals.protect_if_loader, True),
         (iter, mt.protect_workers, True),
-        (iter, worker_signals.protect_if_loader, False),  # its loop replaces these workers
+        (worker_signals.start, mt.protect_workers, False),
+        (StatefulDataLoader.state_dict, worker_signals.protect_if_loader, False),
         (list, mt.protect_workers, False),
     ],
 )
