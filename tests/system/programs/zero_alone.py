@@ -2,7 +2,9 @@
 
 import warnings
 from datetime import timedelta
+from zlib import crc32
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -12,8 +14,8 @@ import mpitrain as mt
 from mpitrain.checkpoint.contents import zero
 
 
-def build(sharded):
-    torch.manual_seed(0)
+def build(sharded, name):
+    torch.manual_seed(crc32(name.encode()))
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
     kind = (lambda params: ZeroRedundancyOptimizer(params, Adam)) if sharded else Adam
     return model, [kind(layer.parameters()) for layer in model]
@@ -34,7 +36,7 @@ def check(name, savers, to=None, stale=False, in_state=False):
         return {"model": model, **(named if in_state else {"optimizer": optimizers})}
 
     zero.WAIT_SECONDS = 60 if len(savers) > 1 else 0.05
-    run, plain, loaded = build(True), build(False), build(in_state)
+    run, plain, loaded = build(True, name), build(False, name), build(in_state, name)
     for step in range(1 + stale):
         train(*run)
         train(*plain)
@@ -52,10 +54,26 @@ def check(name, savers, to=None, stale=False, in_state=False):
     return "".join(str(each.message) for each in told)
 
 
+def check_late_rank():
+    zero.WAIT_SECONDS = 0.05
+    model, optimizers = build(True, "late")
+    for step in 1, 2:  # only the first save waits
+        train(model, optimizers)
+        optimizers[0].consolidate_state_dict(0)
+        checkpoints = mt.Checkpoints(f"late{rank}", comm="self")
+        if rank == 0:
+            checkpoints.save(step, model, optimizers[0])
+        dist.barrier()
+        if rank == 1:
+            with pytest.raises(mt.errors.UsageError, match="remove the call of consolidate"):
+                checkpoints.save(step, model, optimizers[0])
+
+
 dist.init_process_group("gloo", timeout=timedelta(seconds=60))
 rank = dist.get_rank()
 assert not check("first", [0], to=0)
-assert check("all", [0, 1]).count("hangs unless all ranks") == 1
+check_late_rank()
+assert not check("all", [0, 1])
 assert not check("all-stale", [0, 1], to=0, stale=True)
 assert not check("second", [1], to=1, in_state=True)
 assert check("stale", [0], to=0, stale=True).count("older than the weights") == (rank == 0)
