@@ -336,6 +336,7 @@ RENAMED = {
     "checkpoint.snapshots": "RECORD=checkpoint.snapshots.snapshots:RECORD "
     "Snapshots=checkpoint.snapshots.snapshots:Snapshots "
     "is_failure=checkpoint.snapshots.snapshots:is_failure",
+    "checkpoint.writing.gather": "TAG=checkpoint.writing.transfers:TAG",
     # comm
     "alone": "communicator_or_alone=comm.ranks:find",
     "comm.alone": "communicator_or_alone=comm.ranks:find",
@@ -386,6 +387,9 @@ RENAMED = {
     "compare.trained": "PATIENCE=TIMEOUT lesson=train_rank trained=train_ranks",
     "describe.measure": "Step=StepTimes WARM=WARMUP Watch=Profiler",
     "describe.sheet": "NOTE=COMMENT notes=comments",
+    "doctor_ranks.transports": "ENCLOSING_JOB=cli.doctor.nested_launch:ENCLOSING_JOB "
+    "MAX_PLACEMENTS=cli.doctor.nested_launch:MAX_PLACEMENTS "
+    "placements=cli.doctor.nested_launch:placements",
     "reports.curve": "STEEP=LOG_RATIO",
     # comm
     "chooser": "Chooser=AlgorithmSelector",
@@ -521,12 +525,18 @@ RENAMED = {
     "take_over=sync_schedulers told=get_hyperparameters",
     "synchronizers.register": "NOTHING=IDLE OTHER=EXCHANGE ROUND=END_ROUND Register=StatusExchange "
     "Row=RankStatus event_of=next_event parted=partly_finished",
-    "synchronizers.replica": "PIECE=utils.flatten:NORM_CHUNK dealt=partition trained=trainable",
+    "synchronizers.replica": "PIECE=utils.flatten:NORM_CHUNK dealt=partition trained=trainable "
+    "CACHE_CHUNK=synchronizers.local_steps.kernels:CACHE_CHUNK",
     "synchronizers.scaled": "Scales=LossScale",
     "synchronizers.servers": "Servers=ParameterServers chosen=choose_servers cuts=shard_bounds",
     "synchronizers.ssp": "Bounded=BoundedStaleness",
     "synchronizers.stale": "Delayed=DelayedGradients",
+    # shared_run
+    "shared_run.learner": "KEY=checkpoint.format.layout:RUN_RECORD",
+    "shared_run.run": "LOOP=shared_run.rounds:LOOP "
+    "MAX_BATCHES_PER_STEP=shared_run.rounds:MAX_BATCHES_PER_STEP",
     # utils
+    "utils.torch_compat": "ATTRIBUTES=utils.private_names:FEATURES",
     "lookups": "EVERY=REFRESH_SECONDS Lookups=LookupCache",
     "fused": "parts=buckets",
     "private": "current_task=current_graph_task_id at_end_of_backward=queue_callback "
