@@ -56,6 +56,10 @@ class SharedRun(JobGroup):
         ```
     """
 
+    # The defaults are for older pickles.
+    keep_every: int | None = None
+    start_from: str | None = None
+
     def __init__(
         self,
         directory: str | os.PathLike[str],
