@@ -26,6 +26,7 @@ from mpitrain.comm.alone import Alone
 from mpitrain.comm.metered import metered
 from mpitrain.comm.replicas import broadcast_named, broadcast_tree, keeping_param_groups
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.shared_run.schedule import ScheduleCheck
 from mpitrain.synchronizers.inner.master_weights import find_copies
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.digests import digest, has_mean
@@ -54,6 +55,7 @@ class Learner:
         self._optimizer = names.as_one_optimizer(tools.optimizer)
         self.loaded = False  # on rank 0, since the last `broadcast_state`
         self.objects: dict[str, Any] = {}  # the program's `state`
+        self.schedule = ScheduleCheck()
         for name, tensor in (named := self._named()).items():
             if is_lazy(tensor) or tensor.layout is not torch.strided:
                 raise UsageError(
@@ -165,7 +167,8 @@ class Learner:
             if any(torch.is_tensor(x) and x.isnan().any() for x in slots.values()):
                 slots.clear()  # this job has diverged, and every newcomer would
                 self.loaded = True
-        parts = self._parts({RUN_RECORD: state}, self.objects)
+        record = state | {"schedule": self.schedule.record()}
+        parts = self._parts({RUN_RECORD: record}, self.objects)
         save(Alone(), Directory(directory), "shared", step, parts)
 
     def load(self, path: str, of_other_run: bool) -> dict[str, Any]:
@@ -183,12 +186,13 @@ class Learner:
                 "it in `with run.join(sampler, state=...):`"
             )
         for name in sorted(saved ^ self.objects.keys()):
-            LOG.warning("state[%r] is not loaded: only one of this job and %s has it", name, path)
+            LOG.info("state[%r] is not loaded: only one of this job and %s has it", name, path)
         objects = {name: item for name, item in self.objects.items() if name in saved}
         self.loaded = True
         with rng.preserved(), self._keeping_rates():
             load_parts(Alone(), index, self._parts(extra, objects))
         self.take_loaded_path()
+        self.schedule.loaded = {} if of_other_run else extra[RUN_RECORD].get("schedule", {})
         return dict(extra[RUN_RECORD], round=index.step)
 
     def _parts(self, extra: dict[str, Any], state: dict[str, Any]) -> dict[str, Any]:

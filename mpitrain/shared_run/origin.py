@@ -44,11 +44,11 @@ def load(
     for group, own in zip(optimizer.param_groups, groups, strict=True):
         group.update({key: value for key, value in own.items() if f"optimizer.{key}" in changed})
     trained = blocks.trained(store, record["round"], record)
-    if record["samples"] and ("sampler" in changed or not trained):
-        log_result(
-            LOG, "%s has no position for this sampler: the data is read from its start", path
-        )
+    if "sampler" in changed:
+        LOG.info("%s is of another sampler: the data is read from its start", path)
         trained = []
+    elif record["samples"] and not trained:
+        log_result(LOG, "%s has no position in the data, which is read from its start", path)
     return record["samples"], trained
 
 

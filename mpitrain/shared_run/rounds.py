@@ -111,6 +111,8 @@ class SharedRounds(JobRounds):
         self._trained += self._pending
         self._pending, self._steps = [], self._steps + 1
         if self._comm.rank == 0:
+            groups = self._optimizer.param_groups
+            self._learner.schedule.note_step(groups, self._batch_size, self._run.progress)
             self._due[0] = self._member.step()
         self._comm.broadcast(self._due, 0)
         if self._estimate_progress() >= 1 or self._steps >= self._method.every or self._due.item():
