@@ -22,9 +22,11 @@ from mpitrain.data.hdf5_comparison import Comparison
 from mpitrain.data.hdf5_files import OPEN_FILES, FileLayout, OpenFile, open_file, probe, read
 from mpitrain.data.hdf5_names import find_backward_joins
 from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
 
+LOG = get_logger("mpitrain.data")
 Path = str | os.PathLike[str]
 CACHE_NBYTES = 8 << 20  # of decoded chunks, for each key over all files
 PROBE_NBYTES = 64 << 20  # of an integer key over all files, searched for missing values
@@ -58,7 +60,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             and `_FillValue`, with NaN for missing values. False gives the stored values. So does
             the default, but it warns if the file's own library would give others.
         keep_integers: With `decode=True`, whether unpacked integers with a fill value or valid
-            range stay integers while none is missing, or are floats. Default: True, with a warning.
+            range stay integers while none is missing, or are floats. Default: True.
         pad: Whether a netCDF variable that ends before its unlimited dimension is extended with
             its fill value. Default: True, with a warning.
         sample_per_file: Whether each file is one sample, made of the whole arrays. About 512
@@ -148,12 +150,18 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         paths, starts, window = self.paths, self._row_starts, self._row_offsets
         ends = {n: each.ends for n, each in enumerate(self._layouts) if each and each.ends}
         joins = [(ends[a], ends[b], starts[b] - starts[a + 1] + 1) for a, b in pairwise(ends)]
-        breaks = [
-            f"the coordinate of the first axis {fault} from {paths[a]!r} ({ends[a].labels[1]}) "
-            f"into {paths[b]!r} ({ends[b].labels[0]})"
-            for (a, b), fault in zip(pairwise(ends), hdf5_times.find_breaks(joins), strict=True)
-            if fault and starts[b] > min(window) and starts[a + 1] < self._starts[-1] + max(window)
-        ]
+        breaks, is_known = [], True
+        for (a, b), fault in zip(pairwise(ends), hdf5_times.find_breaks(joins), strict=True):
+            text = (
+                f"the coordinate of the first axis {fault} from {paths[a]!r} ({ends[a].labels[1]}) "
+                f"into {paths[b]!r} ({ends[b].labels[0]})"
+            )
+            is_joined = starts[b] > min(window) and starts[a + 1] < self._starts[-1] + max(window)
+            if fault == hdf5_times.UNKNOWN:
+                LOG.info("%s", text)
+                is_known = False
+            elif fault and is_joined:
+                breaks.append(text)
         if breaks:
             advice = "list the files in order of time, without gaps"
             advice += "" if self._sample_per_file else ", or pass across_files=False"
@@ -162,7 +170,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 ResultWarning,
             )
         else:
-            self._check_names(list(ends))
+            self._check_names(list(ends) if is_known else [])
 
     def _check_names(self, dated: list[int]) -> None:
         """Warn if the numbers in the names run backwards. The files `dated` are in order."""

@@ -54,8 +54,7 @@ class Comparison:
                 self._notes.setdefault(index, f"{text}, or pass decode=False to accept this")
             if layout.length and not layout.cacheable:
                 self._notes.setdefault(TOO_LARGE, f"reading one sample of {path!r} {TOO_LARGE}")
-        for path, layout in files.items():  # once the dtypes are known
-            self._note_defaults(path, layout)
+            self._note_padding(path, layout)
         if notes := list(self._notes.values())[told:]:
             warn("\n".join(notes[:MAX_NOTES]))
         gaps = [text for layout in files.values() for text in layout.gaps]
@@ -66,8 +65,8 @@ class Comparison:
                 ResultWarning,
             )
 
-    def _note_defaults(self, path: str, layout: FileLayout) -> None:
-        """Note where an argument that the program has left out decides the samples."""
+    def _note_padding(self, path: str, layout: FileLayout) -> None:
+        """Note a variable that is padded, unless the program has given `pad`."""
         for index, key in enumerate(self._keys if layout.length else ()):
             stored, shape = layout.stored_shapes[index], layout.shapes[index]
             if self._pad is None and stored != shape:
@@ -75,14 +74,6 @@ class Comparison:
                     (key, "pad"),
                     f"{key!r} in {path!r} is padded with its fill value from shape {stored} to "
                     f"{shape}; pass pad=False for only what was written, or pad=True",
-                )
-            encoding, dtype = layout.encodings[index], self.dtypes.get(key)
-            is_kept = dtype is not None and dtype.kind != "f" and self._keep_integers is None
-            if is_kept and encoding and encoding.integer_dtype is not None:
-                self._notes.setdefault(
-                    (key, "integers"),
-                    f"{key!r} stays {dtype} while no value is missing, so arithmetic on it can "
-                    "overflow; pass keep_integers=False for floats, or keep_integers=True",
                 )
 
     def _differs(self, key: str, path: str, name: str, value: object, text: str) -> str:
@@ -104,8 +95,6 @@ class Comparison:
         for name, value in meanings.items():
             if found := self._differs(key, path, name, value, repr(value)):
                 raise UsageError(f"{name} of {key!r} is {found}; convert a file, or {SEPARATE}")
-        if found := self._differs(key, path, "names", meanings, f"{meanings or 'no names'}"):
-            self._notes.setdefault((key, "names"), f"the type of {key!r} has {found}; {UNKNOWN}")
 
     def _check_encoding(self, key: str, path: str, encoding: Encoding) -> None:
         if encoding.units:

@@ -1,7 +1,6 @@
 """Checks that the coordinate of the first axis continues from one file to the next."""
 
 import contextlib
-import re
 from collections.abc import Iterator
 from fractions import Fraction
 from itertools import pairwise
@@ -12,10 +11,12 @@ import h5py
 import numpy
 
 from mpitrain.data.hdf5_attributes import PACKING, find_encoding, read_attributes
-from mpitrain.data.units import parse_time
+from mpitrain.data.hdf5_names import ROLLOVERS
+from mpitrain.data.units import find_time_unit, parse_time
 
 END_COUNT = 6  # values read at each end; enough to include a weekend among working days
-DATE_DIGITS = r"(1[89]|2[01])\d\d(0[1-9]|1[0-2])(\d\d)*(\.\d+)?( day as .*)?"  # as in 20200131
+MAX_TIME = 1e300  # differences of larger ones overflow
+UNKNOWN = "cannot be compared"  # of a join
 
 
 class Ends(NamedTuple):
@@ -24,6 +25,9 @@ class Ends(NamedTuple):
     labels: list[str]  # the same in the file's units
     steps: list[float]  # between the values near both ends
     rounding: float  # the resolution of the stored type
+    # The defaults are for older pickles.
+    has_unit: bool = False  # of time; other numbers may encode dates, as 2018365 does
+    has_date: bool = False  # as its origin
 
 
 def read_ends(data: h5py.Dataset, whole: bool) -> Iterator[Ends]:
@@ -50,31 +54,35 @@ def read_ends(data: h5py.Dataset, whole: bool) -> Iterator[Ends]:
             times = [Fraction(origin) + Fraction(value) * Fraction(str(unit)) for value in ends]
             labels = [f"{value} {encoding.units:.80}".strip() for value in ends]
             steps = [(b - a) * unit for part in values.tolist() for a, b in pairwise(part)]
-            rounding = numpy.spacing(abs(values).max()) if values.dtype.kind == "f" else 0
             is_monotonic = not steps or (min(steps) < 0) != (max(steps) > 0)
-            if is_monotonic and not encoding.find_missing(stored).any():
-                yield Ends(basis, times, labels, steps, float(rounding) * unit)
+            is_in_range = max(map(abs, times)) < MAX_TIME
+            if is_monotonic and is_in_range and not encoding.find_missing(stored).any():
+                rounding = numpy.spacing(abs(values).max()) if values.dtype.kind == "f" else 0
+                has_unit, has_date = bool(find_time_unit(encoding.units)), bool(origin)
+                yield Ends(basis, times, labels, steps, float(rounding) * unit, has_unit, has_date)
 
 
 def find_breaks(joins: list[tuple[Ends, Ends, int]]) -> Iterator[str]:
-    """Yield the fault, or '', of each join: two files and the distance of their ends in rows."""
+    """Yield the fault, UNKNOWN or '' for each join: two files and their distance in rows."""
     gaps = [float(b.times[0] - a.times[1]) / rows for a, b, rows in joins]
     inner = [step for a, b, _ in joins for step in a.steps + b.steps]
     sizes = [abs(step) for step in inner + gaps if step] or [numpy.inf]
     usual, longest = median_low(sizes), max(map(abs, inner), default=numpy.inf)
     is_regular = 2 * sum(abs(size / usual - 1) < 0.11 for size in sizes) >= len(sizes)  # 31 / 28
     descends = median_high(inner or gaps or [0]) < 0
+    is_index = len({end.times[0] for join in joins for end in join[:2]}) == 1  # within each file
     for (a, b, _), gap in zip(joins, gaps, strict=True):
         # Dates must ascend, unless they descend within the files.
         direction = sum(a.steps) or sum(b.steps) or -(descends and " since " not in a.labels[0])
         steps = [abs(step) for step in a.steps + b.steps] or [usual]
         rounding = max(a.rounding, b.rounding)
         limit = rounding + (1.4 * max(usual, *steps) if is_regular else 3 * longest)
-        if a.basis != b.basis:
-            yield "cannot be checked, since its units or calendar change,"
+        starts_again = is_index or (a.times[1], b.times[0]) in ROLLOVERS
+        if a.basis != b.basis or (starts_again and not a.has_date):
+            yield UNKNOWN
         elif abs(gap) <= rounding:
             yield "repeats" if min(steps) > 2 * rounding else ""
         elif (gap < 0) != (direction < 0) or direction * sum(b.steps) < 0:
             yield "runs backwards"
         else:
-            yield "jumps" if abs(gap) > limit and not re.fullmatch(DATE_DIGITS, a.labels[1]) else ""
+            yield "jumps" if a.has_unit and abs(gap) > limit else ""

@@ -49,7 +49,7 @@ class TrainingState(Protocol):
 
 
 class Position:
-    """The epoch, and how much of it was yielded. Only `rank` 0 logs."""
+    """The epoch, and how much of it was yielded. Only `rank` 0 warns."""
 
     def __init__(self, rank: int) -> None:
         self.epoch = self.consumed = 0
@@ -139,21 +139,14 @@ class Position:
             self._check_schedule()
         if self.phase is Phase.READY and self.consumed:
             rollback()  # again: a wrapper may have loaded a batch
-            self.warn(
-                f"resuming after the last batch of epoch {self.epoch}: its loop is empty, "
-                "and the code after the loop runs next",
-                result=False,
-            )
+            LOG.info("resuming after the last batch of epoch %d: its loop is empty", self.epoch)
         self.phase = Phase.FINISHED
 
-    def warn(self, text: str, result: bool = True) -> None:
-        """Log `text` on rank 0, once. `result`: samples or steps may be lost or repeated."""
+    def warn(self, text: str) -> None:
+        """Log on rank 0, once, that samples or steps may be lost or repeated."""
         if self._rank == 0 and text not in self._warned:
             self._warned.add(text)
-            if result:
-                log_result(LOG, "%s", text)
-            else:
-                LOG.warning("%s", text)
+            log_result(LOG, "%s", text)
 
     def _check_last_save(self) -> None:
         """At the end of an epoch, warn if its last checkpoint would not resume exactly."""

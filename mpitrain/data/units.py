@@ -14,7 +14,10 @@ SPELLINGS = (
 SYMBOLS = {name: names.split()[0] for names in SPELLINGS.split(",") for name in names.split()}
 FACTOR = r"[ .*]*(/?) *([A-Za-z%]+)(?:\*\*|\^)?(-?\d+)?"
 ORIGIN = r"(\d+)-(\d+)-(\d+)(?:[ T](\d+):(\d+)(?::(\d+\.?\d*))?)? ?(?:Z|UTC|\+00:00)?"
-TIME = r"(\d+)-(\d+)-(\d+)[ T]*(\d+)?:?(\d+)?:?([\d.]+)?[ A-Z]*(?:([+-]?)(\d\d?):?(\d\d)?)?"
+TIME = (
+    r"(\d+)-(\d\d?)-(\d\d?)(?!\d)[ T]*(\d\d?)?:?(\d\d?)?:?([\d.]+)?"
+    r"[ A-Z]*(?:([+-]?)(\d\d?):?(\d\d)?)?"
+)
 SECONDS = {"nanosecond": 1e-9, "microsecond": 1e-6, "millisecond": 1e-3, "ms": 1e-3, "s": 1}
 SECONDS |= {"min": 60, "h": 3600, "d": 86400, "month": 30 * 86400, "year": 360 * 86400}
 YEAR_DAYS = {"360_day": 360, "noleap": 365, "365_day": 365, "all_leap": 366, "366_day": 366}
@@ -41,11 +44,20 @@ def parse_units(text: str) -> object:
     return powers, date and [float(number) for number in date.groups("0")]
 
 
+def find_time_unit(units: str) -> float | None:
+    """Return the seconds of a unit such as "hours" or "days since 2020-01-01", if it is known."""
+    name = _unit_name(units)
+    return SECONDS.get(SYMBOLS.get(name, name))
+
+
+def _unit_name(units: str) -> str:
+    return re.sub(r"(?<=..)s$", "", units.partition(" since ")[0].strip().lower())
+
+
 def parse_time(units: str, calendar: str | None) -> tuple[object, float, float]:
     """Return a value that comparable CF times share, and their unit and origin in seconds."""
-    name, _, origin = units.partition(" since ")
-    name = re.sub(r"(?<=..)s$", "", name.strip().lower())
-    unit, date = SECONDS.get(SYMBOLS.get(name, name)), re.fullmatch(TIME, origin.strip())
+    name, origin = _unit_name(units), units.partition(" since ")[2]
+    unit, date = find_time_unit(units), re.fullmatch(TIME, origin.strip())
     if not unit or not date:
         return (origin, unit, 0) if unit else (units, 1, 0)
     year, month, day, hour, minute, second = map(float, date.groups("0")[:6])

@@ -293,8 +293,7 @@ def test_the_names_of_an_enum_must_agree(tmp_path, nest):
             return mt.HDF5Dataset(tmp_path / "*", "x", decode=True)
 
     earlier = join(dog=1, cat=0)
-    with pytest.warns(UserWarning, match="the type of 'x' has"):
-        join(cat=0, dog=1, fox=2)
+    join(cat=0, dog=1, fox=2)
     with pytest.raises(UsageError, match="enum value 1 .* is 'dog' in .*/a' but 'fox' in .*/b'"):
         join(cat=0, fox=1)
     with pytest.raises(UsageError, match="enum name 'dog' .* is 1 in .* but 2"):
@@ -365,11 +364,9 @@ def test_attributes_that_may_differ_in_meaning_get_a_warning(tmp_path, name, val
         read([write(tmp_path / f"{n}", [7], **{name: each}) for n, each in enumerate(values)])
 
 
-def test_integers_with_a_fill_value_warn_until_the_program_chooses(tmp_path):
+def test_integers_with_a_fill_value_are_kept_unless_the_program_chooses_floats(tmp_path):
     paths = [write(tmp_path / name, [0, 64], "u1", _FillValue=255) for name in "ab"]
-    with pytest.warns(UserWarning, match="'x' stays uint8 .* keep_integers=False") as told:
-        assert read(paths, decode=True).dtype == "u1"
-    assert len(told) == 1
+    assert read(paths, decode=True).dtype == "u1"
     assert read(paths, decode=True, keep_integers=True).dtype == "u1"
     assert read(paths, decode=True, keep_integers=False).dtype == "f4"
     assert read(write(tmp_path / "plain", [1]), decode=True, keep_integers=False).dtype == "i2"

@@ -51,7 +51,7 @@ def warning(paths, key="group/x", window=(0, 1), **options):
         (STEPS * 365.25 // 1, {"units": DAYS}),
         (44000 + STEPS / 24, {"dtype": "f4", "units": DAYS}),
         (2**60 + STEPS, {"dtype": "i8", "units": "nanoseconds since 1970-01-01"}),
-        (100 - STEPS, {"dtype": "u1"}),
+        (100 - STEPS, {"dtype": "u1", "units": "s"}),
     ],
 )
 def test_only_breaks_get_a_warning(times, options, rows):
@@ -83,7 +83,31 @@ def test_months_and_packing_may_differ_per_file():
         write(n, range(12), "i2", units=f"months since 200{n}-1-1", scale_factor=0.5**n)
     assert not warning("*.nc")
     assert "jumps" in warning("[02].nc")
-    assert "cannot be checked" in warning(["0.nc", write("days", [0], units=DAYS)])
+    assert not warning(["0.nc", write("days", [0], units=DAYS)])
+
+
+@pytest.mark.parametrize(
+    "times, units",
+    [
+        ([[2018363, 2018364, 2018365], [2019001, 2019002]], ["", ""]),
+        ([[58, 59], [100, 101]], ["HHMM", "HHMM"]),
+        ([[0, 1, 2], [0, 1, 2]], ["", ""]),
+        ([[0], [0]], ["hours", "hours"]),
+        ([[364, 365], [1, 2]], ["", ""]),
+        ([[0, 1], [0, 1]], ["days since 20200101", "days since 20200103"]),
+        ([[0, 1], [0, 1]], ["days since 01-01-2020", "days since 03-01-2020"]),
+        ([[0, 1], [0, 1]], ["hours since 2020-01-01 0600", "hours since 2020-01-01 0800"]),
+        ([[0, 1], [1e308, 1.1e308]], [DAYS, DAYS]),
+    ],
+)
+def test_a_coordinate_that_may_be_right_is_quiet(times, units):
+    assert not warning([write(n, times[n], units=units[n]) for n in range(2)])
+
+
+def test_the_names_decide_if_the_coordinate_starts_again():
+    for name in 1, 2, 10:
+        write(name, [0, 1])
+    assert warning("*.nc").startswith("windows continue")
 
 
 @pytest.mark.parametrize(
@@ -102,8 +126,8 @@ def test_a_right_coordinate_overrules_the_names(parts):
 
 
 def test_the_warning_names_files_that_a_window_joins():
-    paths = [write("a", [0, 1]), write("b", []), write("c", [7, 8, 9])]
-    with pytest.warns(UserWarning, match=r"a.nc' \(1.0\) into .*c.nc' \(7.0\).*across_files"):
+    paths = [write("a", [0, 1], units="s"), write("b", []), write("c", [7, 8, 9], units="s")]
+    with pytest.warns(UserWarning, match=r"a.nc' \(1.0 s\) into .*c.nc' \(7.0 s\).*across_files"):
         options = {"window": (0, 1), "stage": "local"}
         threaded.run(2, lambda comm: mt.HDF5Dataset(paths, "t", comm=comm, **options))
     assert not warning(paths, across_files=False)
@@ -113,7 +137,7 @@ def test_the_warning_names_files_that_a_window_joins():
 def test_a_dimension_scale_counts_only_while_it_is_usable():
     for name in "10", "2":
         with h5py.File(f"{name}.h5", "w") as file:
-            file["x"] = file["s"] = [0.0, 1.0]
+            file["x"] = file["s"] = [0.0, 1.0] if name == "2" else [2.0, 3.0]
             file["x"].dims[0].attach_scale(file["s"])
         with netCDF4.Dataset(f"{name}.nc", "w") as file:
             file.createDimension("t", 2)
