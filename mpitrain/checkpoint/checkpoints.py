@@ -19,7 +19,7 @@ from mpitrain.checkpoint.contents import (
 from mpitrain.checkpoint.contents.save_check import find_refusals, watch_optimizers
 from mpitrain.checkpoint.contents.training_state import TrainingState
 from mpitrain.checkpoint.format.layout import file_name, step_of
-from mpitrain.checkpoint.load import load_parts, newest_sound
+from mpitrain.checkpoint.load import is_resume, load_parts, newest_sound
 from mpitrain.checkpoint.reading.opening import Lister
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
@@ -44,7 +44,7 @@ from mpitrain.utils.dtensors import reshard
 from mpitrain.utils.log import log_result
 
 POLL = 0.05  # seconds between two looks at a save that is under way
-SLOW = 0.1   # seconds of waiting for an earlier save that are worth a warning
+SLOW = 0.1   # seconds of waiting for an earlier save that are logged
 
 
 class Checkpoints:
@@ -156,6 +156,7 @@ class Checkpoints:
         steps.note_step(step)
         scheduler, state = per_rank.with_schedulers(scheduler, state)
         self._prepare(model, state)
+        self._warn_if_alone()
         optimizer = names.as_one_optimizer(optimizer)
         begun = time.monotonic()
         self._finish(step)
@@ -241,9 +242,11 @@ class Checkpoints:
         """Load the newest valid checkpoint in place, and return its step, or 0 if there is none.
 
         `model`, `optimizer`, `scheduler`, `scaler`, `data` and `state` are as in `save`, and the
-        number of ranks may differ. Random generators are restored if more than the model is loaded.
-        With `local`, a complete snapshot is loaded if it is newer, and rank 0 says which it was.
-        Rank 0 warns if `save` would refuse these objects.
+        number of ranks may differ. With `local`, a complete snapshot is loaded if it is newer. If
+        there is no checkpoint, rank 0 warns of objects that `save` would refuse.
+
+        The random generators are restored, which replaces earlier seeds, if you pass an optimizer
+        (also in `state`), a scheduler, a scaler or `data`. To use another seed, set it afterwards.
 
         Args:
             extra: A dict to update with the saved values.
@@ -266,6 +269,8 @@ class Checkpoints:
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra, "state": state}
         self._prepare(model, state)
+        if is_resume(parts):
+            self._warn_if_alone()
         self._finish()
         self.skipped = []
         training = TrainingState(parts, self._streams)
@@ -279,10 +284,10 @@ class Checkpoints:
             steps.note_loaded(index.step if index else 0)
         self._apply(index, parts, keep_settings)
         watch_optimizers(parts)
-        for refusal in find_refusals(parts):
-            if self._comm.rank == 0:
-                LOG.warning("save() will refuse these objects: %s", refusal)
         if index is None:
+            for refusal in find_refusals(parts):
+                if self._comm.rank == 0:
+                    LOG.warning("save() will refuse these objects: %s", refusal)
             return 0
         if hasattr(data, "follow_state"):
             training.loaded()
@@ -363,6 +368,8 @@ class Checkpoints:
             self._finish()
             self._comm, self._may_join = comm_of(), False
             self._choose_writers()
+
+    def _warn_if_alone(self):
         rank, size = in_job()
         if self._may_join and size > 1 and rank < 2 and not self._warned_of_alone:
             self._warned_of_alone = True
@@ -378,7 +385,8 @@ class Checkpoints:
             if required:
                 raise
             if self._comm.rank == 0:
-                LOG.warning("only load() will work: %s", error)
+                log = LOG.info if self._directory.checkpoints() else LOG.warning
+                log("only load() will work: %s", error)
             self._directory.read_only = True
             return
         self._directory.read_only = False
@@ -388,10 +396,10 @@ class Checkpoints:
 
     def _continue_at(self, step):
         """Abandon later checkpoints and snapshots, once `step` is written. Collective."""
-        if beyond := on_root(self._comm, lambda: self._look_beyond(step), SaveFailed):
-            self._finish()  # a background save may still fail
         if not step:  # a program may save its initial state at every start, before it loads
             return
+        if beyond := on_root(self._comm, lambda: self._look_beyond(step), SaveFailed):
+            self._finish()  # a background save may still fail
         if beyond and self._comm.rank == 0 and not fence.is_superseded():
             result = "load() now passes over it; to undo that, remove the files *.abandoned"
             try:
@@ -411,7 +419,7 @@ class Checkpoints:
         if not beyond:
             return []
         preferred = {*beyond} - self._directory.abandoned() - {name for name, _ in self.skipped}
-        own = preferred - self._claims.protected() if step else set()
+        own = preferred - self._claims.protected()
         found = set(map(step_of, preferred - own))
         if found - self._beyond:
             self._beyond |= found
@@ -463,8 +471,8 @@ class Checkpoints:
         seconds = time.monotonic() - begun
         self.waited += seconds
         if step is not None and seconds > SLOW and self._comm.rank == 0:
-            LOG.warning("the save of step %d waited %.1f s for the save of step %d: the disk "
-                        "cannot keep up, so save less often", step, seconds, task.step)
+            LOG.info("the save of step %d waited %.1f s for that of step %d", step, seconds,
+                     task.step)
         error = next((reply for reply in replies if reply), None)
         if error:
             if self._comm.rank == 0:

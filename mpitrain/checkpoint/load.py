@@ -72,10 +72,10 @@ def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambd
                 directory.record("damaged", name, why=str(error))
             continue
         if comm.rank == 0 and (highest := max(candidates))[1] in abandoned:
-            LOG.warning("loading step %d; the run was set back after it had saved step %d", step,
-                        highest[0])
+            LOG.info("loading step %d; the run was set back after it had saved step %d", step,
+                     highest[0])
         if comm.rank == 0:
-            directory.warn_if_behind(step)
+            directory.warn_if_behind(step, LOG.info)  # the run may be in progress
         return index
     if index := newer(-1):
         return index
@@ -204,21 +204,26 @@ def _check_rank_count(comm, reader, parts):
         return
     for path in per_rank.differing_tensors(reader.index)[:1]:  # the model's come first
         text = f"{path} differed between the {saved} ranks that saved it"
-        if parts["optimizer"] is not None and not per_rank.differ_by_rounding(reader):
+        if per_rank.differ_by_rounding(reader):
+            LOG.info("%s; all %d ranks load rank 0's", text, comm.size)
+        elif parts["optimizer"] is not None:
             raise Mismatch(f"{text}, and there are {comm.size}: resume on {saved}, or leave out "
                            "optimizer= to load rank 0's")
-        LOG.warning("%s; all %d ranks load rank 0's", text, comm.size)
+        else:
+            LOG.warning("%s; all %d ranks load rank 0's. To give each rank its own, load on %d",
+                        text, comm.size, saved)
 
 
 def _own_buffers(comm, reader, parts):
     """Return this rank's buffers where they differ. Replicas are evaluated with one BatchNorm."""
     buffers = _own_state(comm, reader, per_rank.BUFFERS, dict)
-    if _resumes(parts) or per_rank.differing_tensors(reader.index):
+    if is_resume(parts) or per_rank.differing_tensors(reader.index):
         return buffers
     return {name: x for name, x in buffers.items() if not name.endswith(per_rank.STATISTICS)}
 
 
-def _resumes(parts):
+def is_resume(parts):
+    """Return whether a load of `parts` continues training."""
     in_state = any(isinstance(item, Optimizer) for item in (parts.get("state") or {}).values())
     return in_state or any(parts[part] is not None for part in ("optimizer", *STATEFUL))
 
@@ -269,14 +274,12 @@ def _apply(comm, reader, parts, own):
             extra = with_callables(reader.tree("extra"), lambda: parts["extra"], not comm.rank)
             classes.adopt_factories(extra, parts["extra"])
             parts["extra"].update(extra)
-    if _resumes(parts):
+    if is_resume(parts):
         _restore_generators(comm, reader, own)
     if comm.rank == 0 and (batch := getattr(parts["data"], "global_batch", None)):
         before = (reader.document("owners") or {}).get("global_batch", batch)
         if before != batch:
-            LOG.warning("the global batch was %s and is %s, while the saved learning rate and "
-                        "schedule continue; to keep it, change batch_size or accumulate gradients",
-                        before, batch)
+            LOG.info("the global batch was %s and is %s", before, batch)
 
 
 def _read_optimizer(reader, optimizer, model):
@@ -344,8 +347,10 @@ def _load_object(comm, reader, item, path, document):
         per_rank.set_state(item, state)
     saved = reader.index.world_size
     if comm.rank == 0 and comm.size != saved and path in reader.index.datasets:
-        LOG.warning("%s differed between the %d ranks that saved it; all %d ranks load rank 0's",
-                    path.removeprefix(per_rank.FOLDER), saved, comm.size)
+        log = LOG.warning if isinstance(item, Module | Optimizer) else LOG.info  # not for a meter
+        log("%s differed between the %d ranks that saved it; all %d ranks load rank 0's. To give "
+            "each rank its own, load on %d", path.removeprefix(per_rank.FOLDER), saved, comm.size,
+            saved)
 
 
 def _restore_generators(comm, reader, own=()):
@@ -360,11 +365,11 @@ def _restore_generators(comm, reader, own=()):
     for name, stream in dict(own).items():
         state = states.get(rng.path_of(name).removeprefix("/rng/"))
         if state is None:
-            LOG.warning("%s holds no state for generator %r, which stays "
-                        "unchanged", reader.index.name, name)
+            LOG.info("%s holds no state for generator %r, which stays unchanged",
+                     reader.index.name, name)
         else:
             stream.restore(state if comm.rank < saved else streams.of_new_rank(name, state, seed))
     if comm.rank == 0 and comm.size != saved:
-        LOG.warning("%s was saved on %d ranks and resumes on %d: tensors and data position are "
-                    "exact, but rounding and random numbers differ from an uninterrupted run",
-                    reader.index.name, saved, comm.size)
+        LOG.info("%s was saved on %d ranks and resumes on %d: tensors and data position are "
+                 "exact, but rounding and random numbers differ from an uninterrupted run",
+                 reader.index.name, saved, comm.size)

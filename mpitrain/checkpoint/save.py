@@ -12,7 +12,7 @@ import json
 import os
 
 from mpitrain.checkpoint.agree import on_all, on_root
-from mpitrain.checkpoint.contents import differing, per_rank, quantized_shards
+from mpitrain.checkpoint.contents import differing, quantized_shards
 from mpitrain.checkpoint.contents.state import collect
 from mpitrain.checkpoint.format.layout import BLOCK, SHARED_RUN, file_name, first_blocks
 from mpitrain.checkpoint.format.rawbytes import bytes_of
@@ -127,17 +127,14 @@ def agreed_state(comm, step, parts, start):
         if reply != first:
             every = comm.all_gather_object(state.entries[:state.shared])
             raise Disagreement(_difference(rank, reply, first, every[rank], every[0]))
-    paths, named = differing.separate(comm, state, [reply[2] for reply in replies]), []
+    paths = differing.separate(comm, state, [reply[2] for reply in replies])
     for path, row in sorted(state.rows.items()):
         digests, lengths = zip(*(rows[path] for *_, rows in replies), strict=True)
         if len(set(digests)) > 1:
             state.add_rows(path, row, lengths)
-            named += [] if path in per_rank.expected_to_differ(parts) else [row]
     reported = parts.get("differing", [])  # kept by Checkpoints, which warns once
-    if not reported and (paths or named):
-        reported += paths or differing.derived_weights(comm, named, parts)
-        if reported and comm.rank == 0:
-            differing.warn(reported)
+    if paths and not reported and comm.rank == 0 and differing.report(paths, parts, comm.size):
+        reported += paths
     return state, replies[0][1]
 
 

@@ -5,6 +5,7 @@ import errno
 import gc
 import math
 import multiprocessing
+import pickle
 import random
 import shutil
 import signal
@@ -22,7 +23,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim import SGD, AdamW
-from torch.optim.lr_scheduler import LambdaLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 from torch.optim.swa_utils import AveragedModel
 from torch.testing import assert_close
 from torch.utils.data import DataLoader
@@ -416,6 +417,37 @@ def test_a_stored_run_continues(alone, tmp_path, monkeypatch):
     assert not any(verdict.left_out for verdict in verdicts(tmp_path / "run"))
 
 
+@pytest.mark.parametrize("release", ["ee8f207", "af840808"])
+def test_a_released_pickle_trains(alone, tmp_path, release):
+    path = Path(__file__).parents[1] / f"pure/released/shared-run-{release}.pickle"
+    method = pickle.loads(path.read_bytes())  # LocalSGD(5, between=SharedRun("/run", 40))
+    job = Job(alone, tmp_path)
+    job.run, method.between.directory = method.between, str(tmp_path)
+    job.model = network()
+    inner = SGD(job.model.parameters())
+    job.optimizer = mt.DistributedOptimizer(inner, job.model, alone, synchronizer=method)
+    assert torch.cat(job.train()).tolist() == list(range(40))
+
+
+@pytest.mark.parametrize("follows_run", [False, True])
+def test_a_scheduler_that_restarts_is_reported(alone, tmp_path, caplog, follows_run):
+    def train(directory, **options):
+        job = Job(alone, tmp_path / directory, 400, **options)
+        with job.join():
+            if follows_run:
+                scheduler = LambdaLR(job.optimizer, lambda _: 1 - job.run.progress)
+            else:
+                scheduler = CosineAnnealingLR(job.optimizer, 100)
+            for _ in islice(job.steps(), 3):
+                scheduler.step()
+
+    train("a")
+    train("b", start_from=tmp_path / "a")
+    assert not caplog.text
+    train("a")
+    assert ("schedule has started again" in caplog.text) != follows_run
+
+
 def test_all_ranks_end_a_round_that_another_job_has_marked(comm, shared_path, monkeypatch):
     monkeypatch.setattr(decisions, "POLL_SECONDS", 0)
     job = Job(comm, shared_path, 16 * comm.size)
@@ -602,8 +634,8 @@ def test_a_load_that_is_behind_or_undone_says_so(alone, tmp_path, caplog):
     list(islice(job.steps(), 6))
     load = mt.Checkpoints(tmp_path / "a", comm="self").load
     export = partial(inspect.export, [f"{tmp_path}/a", f"--torch={tmp_path}/model.pt"])
-    for function in export, partial(load, job.model):
-        assert "after 1 of the shared run's 2 rounds" in warnings_of(function)
+    assert "after 1 of the shared run's 2 rounds" in warnings_of(export)
+    assert not warnings_of(partial(load, job.model))
     assert "replaces those weights" in warnings_of(lambda: next(job.steps()))
     job.run.finish()
     assert job.run.finished and not warnings_of(lambda: (load(job.model), job.train()))
@@ -638,6 +670,7 @@ def test_a_new_run_extends_or_rolls_back_another(comm, shared_path, name, done):
 
 
 def test_a_new_run_starts_from_a_stored_one(alone, tmp_path, caplog):
+    caplog.set_level("INFO", "mpitrain")
     old = Path(__file__).parents[1] / "pure/released/shared-run"
     job = Job(alone, tmp_path / "a", 20, DILOCO, kind=SGD, start_from=old)
     with job.join(new={"n": 1}):

@@ -33,7 +33,7 @@ def test_it_trains_resumes_and_exports(launch, case):
     errors = launch.check(case).stderr
     assert "save() will refuse" not in errors
     if case.startswith("fno"):
-        assert errors.count("keeps its own _metadata/non_linearity") == 1
+        assert "keeps its own" not in errors
         assert "leaves complex parameters dense" in errors
 
 

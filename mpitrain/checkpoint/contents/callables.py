@@ -31,7 +31,7 @@ def with_callables(saved: Any, current: Callable[[], Any], warns: bool) -> Any:
 
     An `Unbuilt` tensor takes its class and context from there, too.
     """
-    own_state, kept = functools.cache(current), []
+    own_state, changed = functools.cache(current), []
 
     def restore(value: Any, place: Place) -> Any:
         is_placeholder = isinstance(value, str) and value.startswith(PLACEHOLDER)
@@ -41,19 +41,23 @@ def with_callables(saved: Any, current: Callable[[], Any], warns: bool) -> Any:
         if isinstance(value, Unbuilt):
             return value.like(own, "/".join(map(str, place)))
         old, new = (x.removeprefix(PLACEHOLDER) for x in (value, _placeholder(own) or repr(own)))
-        change = "" if old == new else f" (it was {old} and is {new:.80})"
-        kept.append("/".join(map(str, place)) + change)
+        if old != new:
+            changed.append(f"{'/'.join(map(str, place))} (it was {old} and is {new:.80})")
         return own
 
     restored = _map(saved, restore)
-    if kept and warns:
-        _report(", ".join(kept))
+    if changed and warns:
+        _report(", ".join(changed))
     return restored
 
 
 @functools.cache
 def _report(places: str) -> None:
-    LOG.warning("a checkpoint holds no functions or classes, so the model keeps its own %s", places)
+    LOG.warning(
+        "a checkpoint holds no functions or classes, so the model keeps its own %s; to continue "
+        "the saved model, create it with the earlier one",
+        places,
+    )
 
 
 def _placeholder(value: Any) -> str | None:

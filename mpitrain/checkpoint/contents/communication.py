@@ -23,7 +23,6 @@ from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.checkpoint.format.rawbytes import empty
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.storage.directory import LOG
-from mpitrain.utils.log import log_result
 
 FOLDER = "/communication/"
 
@@ -58,24 +57,20 @@ def restore(comm, reader, optimizer):
     if isinstance(document, dict) and hasattr(optimizer, "resume_plan"):
         optimizer.resume_plan(document.get("plan"))
     if not hasattr(optimizer, "load_communication_state"):
-        if rows and comm.rank == 0:
-            log_result(LOG, "%s holds per-rank error-feedback state (%s), which this optimizer "
-                       "cannot load", reader.index.name, rows[0])
-        kept = _kept(reader, document) if comm.rank == 0 else ()
-        if kept:
-            log_result(LOG, "%s holds compressor or synchronizer state (%s), which this optimizer "
-                       "cannot load: wrap it in DistributedOptimizer, with the compressor and "
-                       "synchronizer of the saved run", reader.index.name, ", ".join(kept))
+        if comm.rank == 0 and (lost := rows[:1] + _kept(reader, document)):
+            LOG.warning("%s holds compressor or synchronizer state (%s), which this optimizer "
+                        "cannot load: to keep it, pass a DistributedOptimizer with the compressor "
+                        "and synchronizer of the saved run", reader.index.name, ", ".join(lost))
         return
     if rows and comm.rank == 0 and comm.size != saved:
-        LOG.warning("the error-feedback residuals of %d ranks are spread evenly over %d", saved,
-                    comm.size)
+        LOG.info("the error-feedback residuals of %d ranks are spread evenly over %d", saved,
+                 comm.size)
     state = _read(reader, optimizer, lambda stored: row_of(reader, stored, comm.rank, comm.size))
     if state is not None:
         dropped = optimizer.load_communication_state(state)
         if dropped and comm.rank == 0:
-            LOG.warning("%s holds state that this run does not use, so it is dropped: %s",
-                        reader.index.name, "; ".join(dropped))
+            LOG.info("%s holds state that this run does not use, so it is dropped: %s",
+                     reader.index.name, "; ".join(dropped))
 
 
 def _kept(reader, document):

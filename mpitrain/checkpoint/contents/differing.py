@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.parameter import is_lazy
 
 from mpitrain.checkpoint.agree import on_all
 from mpitrain.checkpoint.contents import dtensors, per_rank
@@ -113,24 +112,28 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
     return paths
 
 
-def derived_weights(comm: Any, rows: list[per_rank.Row], parts: Mapping[str, Any]) -> list[str]:
-    """Return the differing tensors in `rows` that look like weights, unlike a meter. Collective."""
-    owners = parts["model"], *(parts.get("state") or {}).values()
-    modules = (owner for owner in owners if isinstance(owner, torch.nn.Module))
-    shapes = {x.shape for module in modules for x in module.parameters() if not is_lazy(x)}
-    shapes = {shape for shape in shapes if len(shape) > 1} or shapes
-    tensors = {path: x for row in rows for path, x in row.tensors.items() if x.shape in shapes}
-    return _compare(comm, tensors)
+def report(paths: list[str], parts: Mapping[str, Any], size: int) -> bool:
+    """Log the `paths` of tensors that differ; warn, and return True, if replicas have diverged.
 
-
-def warn(paths: list[str]) -> None:
+    Some parameters may be each rank's own, but not all, nor those that training keeps equal.
+    """
+    model = parts["model"]
+    named = () if model is None else unwrapped(model).named_parameters()
+    trained = {quoted(clean(name)) for name, param in named if param.requires_grad}
+    differing = trained & {path.removeprefix("/model/") for path in paths}
+    if differing != trained:
+        differing &= _kept_equal(model, parts["optimizer"], size)
+    if not differing:
+        LOG.info("the ranks differ in %s, so each rank's values are saved", paths[0])
+        return False
     LOG.warning(
-        "the ranks differ in %s (tensors that differ: %d), so each rank's values are saved. If "
-        "they should be equal, average them before the save; with a synchronizer, pass its "
-        "optimizer=, or under DDP state={'method': method}",
-        paths[0],
-        len(paths),
+        "the ranks differ in /model/%s (parameters that differ: %d), so each rank's values are "
+        "saved. If they should be equal, check that the gradients are averaged; with a "
+        "synchronizer, pass its optimizer=, or under DDP state={'method': method}",
+        min(differing),
+        len(differing),
     )
+    return True
 
 
 def _group_of(buffer_name: str) -> str:

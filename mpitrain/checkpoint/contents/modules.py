@@ -27,7 +27,6 @@ from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch
 from mpitrain.utils import torch_compat
-from mpitrain.utils.log import log_result
 from mpitrain.utils.subclasses import address_of, drop_caches
 
 # The load logic of these accepts only the names and shapes that they save.
@@ -201,8 +200,7 @@ def verified(
     for name in changed if restorable else ():
         restore(names.clean(name), after[name].detach())
     if changed and warns:
-        log_result(
-            LOG,
+        LOG.warning(
             "load_state_dict or a hook of %s has dropped or changed the saved %r (entries in all: "
             "%d), %s. Convert pretrained weights elsewhere; for a migration, raise the module's "
             "_version",

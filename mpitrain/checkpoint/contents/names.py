@@ -217,7 +217,7 @@ def check_owners(saved, parts, warn):
         if saved.get("layouts", {}).get(label) != owner_classes(parts, by_layout=True)[label]:
             raise Mismatch(f"{label} was {was} and is {kind}")
         if warn:
-            LOG.warning("%s was %s and is %s; loading it, as its attributes fit", label, was, kind)
+            LOG.info("%s was %s and is %s; loading it, as its attributes fit", label, was, kind)
 
 
 def _owner_class(item, by_layout):

@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
-from torch.optim import Optimizer
 
 from mpitrain.checkpoint.contents.names import loads_as_module, settle
 from mpitrain.checkpoint.contents.optimizers import whole_state_dict
@@ -24,7 +23,7 @@ from mpitrain.checkpoint.format.tree import Tensors, decode, encode
 from mpitrain.checkpoint.reading.opening import Index
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.utils.optimizer_list import has_known_step, is_zero
+from mpitrain.utils.optimizer_list import is_zero
 from mpitrain.utils.subclasses import is_quantized
 
 FOLDER = "/per_rank/"
@@ -39,12 +38,6 @@ LENGTH_BYTES = 8
 
 def path_of(name: str) -> str:
     return f"{FOLDER}state/{quoted(name)}"
-
-
-def expected_to_differ(parts: Mapping[str, Any]) -> set[str]:
-    """Return the paths of the data, and of the optimizers that may divide their state."""
-    items = ((k, x) for k, x in (parts.get("state") or {}).items() if isinstance(x, Optimizer))
-    return {DATA, *(path_of(k) for k, x in items if not has_known_step(getattr(x, "inner", x)))}
 
 
 def check_objects(objects: object) -> None:

@@ -24,7 +24,7 @@ from mpitrain.checkpoint.format.dtypes import dtype_name
 from mpitrain.checkpoint.format.layout import LARGEST_TEXT, MARKERS, Entry, quoted
 from mpitrain.checkpoint.format.rawbytes import check_plain
 from mpitrain.checkpoint.format.tree import Tensors, encode
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.utils import torch_compat
 from mpitrain.utils.pieces import TensorPiece
 from mpitrain.utils.subclasses import is_wrapper
@@ -177,11 +177,13 @@ def _text_of(name, document):
 def _named_state(rank, objects):
     named = {name: per_rank.get_state(item) for name, item in objects.items()}
     for name, state in named.items():
-        if rank == 0 and isinstance(state, dict) and not state and hasattr(objects[name],
-                                                                           "state_dict"):
-            warn(f"state[{name!r}] has an empty state_dict(), so nothing of it is saved; "
-                 "a metric of torchmetrics needs metric.persistent(True)",
-                 ResultWarning, stacklevel=2)
+        item = objects[name]
+        is_empty = hasattr(item, "state_dict") and isinstance(state, dict) and not state
+        is_of_torch = type(item).__module__.startswith("torch.")  # as a disabled GradScaler
+        if rank == 0 and is_empty and not is_of_torch:
+            warn(f"state[{name!r}] has an empty state_dict(), so nothing of it is saved; leave it "
+                 "out if it has no state. A metric of torchmetrics needs metric.persistent(True)",
+                 stacklevel=2)
     return named
 
 

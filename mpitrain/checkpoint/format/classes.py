@@ -94,7 +94,11 @@ def find(base: type, name: str, fields: tuple[str, ...]) -> Any:
     fits = isinstance(cls, type) and issubclass(cls, base)
     if fits and (not fields or getattr(cls, "_fields", ()) == fields):
         return cls
-    LOG.warning("the saved class %s is not defined or has changed; loading plain values", name)
+    LOG.warning(
+        "the saved class %s is not defined or has changed, so it loads as plain values; import its "
+        "module before load()",
+        name,
+    )
     return namedtuple("Saved", fields, rename=True) if fields else base
 
 

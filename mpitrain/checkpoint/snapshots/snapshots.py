@@ -194,7 +194,8 @@ class Snapshots:
             what = f"step {index.step} from the shared checkpoint {index.path}" if index else ""
         line = f"loaded {what or 'nothing'}: {details['why']}"
         if line.partition(": ")[0] != self._reported:  # a program may load its parts one by one
-            LOG.warning("%s", line)
+            log = LOG.warning if self._notes else LOG.info  # the notes tell of lost copies
+            log("%s", line)
         self._reported = line.partition(": ")[0]
         return details
 

@@ -188,7 +188,9 @@ def test_a_dead_writer_process_is_every_ranks_error_and_the_next_save_works(tmp_
 
 
 @pytest.mark.long
-def test_waiting_for_an_earlier_save_is_counted_and_warned_of(tmp_path, caplog):
+def test_waiting_for_an_earlier_save_is_counted_and_logged(tmp_path, caplog):
+    caplog.set_level("INFO", "mpitrain")
+
     def program(comm):
         checkpoints = Checkpoints(tmp_path, comm=comm)
         checkpoints.save(1, model=model(1.0), blocking=False)

@@ -54,7 +54,7 @@ def test_each_rank_gets_its_expert_back(tmp_path, options, caplog):
     ranks[1]["model"][0].weight.data[0, 20] = -5
     save(tmp_path, ranks, **options)
     assert load(tmp_path, 3) == list(map(contents, ranks))
-    assert caplog.text.count("the ranks differ in /model/0.weight") == 1
+    assert not caplog.text
 
 
 def test_experts_do_not_train_on_another_number_of_ranks(tmp_path, caplog):
@@ -76,17 +76,31 @@ def test_batch_norm_statistics_may_differ(tmp_path, caplog):
     assert "ranks differ" not in caplog.text
 
 
-@pytest.mark.parametrize("shape, warnings", [((40, 40), 1), ((40,), 0)])
-def test_a_moving_average_is_reported_but_not_a_meter(tmp_path, caplog, shape, warnings):
-    save(tmp_path, [build() | {"state": {"x": {"y": torch.full(shape, k)}}} for k in (0.0, 1.0)])
-    assert caplog.text.count("the ranks differ in /state/x/y") == warnings
+@pytest.mark.parametrize(
+    "wrapped, names, warnings",
+    [(False, ["weight"], 0), (False, ["weight", "bias"], 1), (True, ["weight"], 1)],
+)
+def test_diverged_replicas_are_reported_but_not_a_head(tmp_path, caplog, wrapped, names, warnings):
+    def program(comm):
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.SGD(model.parameters())
+        if wrapped:
+            optimizer = mt.DistributedOptimizer(optimizer, model, comm)
+        for name, param in model.named_parameters():
+            param.data.fill_(comm.rank * (name in names))
+        checkpoints = Checkpoints(tmp_path, comm=comm)
+        for step in 1, 2:
+            checkpoints.save(step, model, optimizer)
+
+    threaded.run(2, program)
+    assert caplog.text.count("the ranks differ in /model/") == warnings
 
 
 def test_replicas_that_differ_by_rounding_train_on_another_number_of_ranks(tmp_path, caplog):
     ranks = [build(), build()]
     ranks[1]["model"][0].weight.data *= 1 + 2e-7
     save(tmp_path, ranks)
-    assert load(tmp_path, 3) == [contents(ranks[0])] * 3 and "load rank 0's" in caplog.text
+    assert load(tmp_path, 3) == [contents(ranks[0])] * 3 and not caplog.text
 
 
 @pytest.mark.parametrize("name", ["buffer", "frozen", "untrained", "trained"])

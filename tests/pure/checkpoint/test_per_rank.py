@@ -1,6 +1,7 @@
 """`data` and `state` come back as each rank saved them."""
 
 import shutil
+import warnings
 from collections import defaultdict
 from pathlib import Path
 
@@ -104,12 +105,14 @@ def test_tensors_that_print_alike_are_told_apart(tmp_path):
     assert together(2, program) == [0, 1]
 
 
-def test_another_number_of_ranks_refuses_data_and_warns_of_state(tmp_path, caplog):
+def test_another_number_of_ranks_refuses_data_and_logs_state(tmp_path, caplog):
+    caplog.set_level("INFO", "mpitrain")
     save(tmp_path, 3)
     with pytest.raises(Mismatch, match="a position for each of 3 ranks and there are 2"):
         load(tmp_path, 2)
     assert [meter for _, meter, _ in load(tmp_path, 2, data=False)] == [{"total": 0.0}] * 2
     assert "state/a%2Fmeter differed between the 3 ranks" in caplog.text
+    assert "WARNING" not in caplog.text
 
 
 def test_convert_keeps_it_or_refuses(tmp_path):
@@ -137,6 +140,9 @@ def test_a_dict_is_loaded_in_place(tmp_path):
 def test_an_object_without_state_is_reported(tmp_path):
     with pytest.warns(UserWarning, match=r"state\['metric'\] has an empty state_dict"):
         Checkpoints(tmp_path).save(1, state={"metric": Stream({})})
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        Checkpoints(tmp_path).save(2, state={"scaler": torch.amp.GradScaler(enabled=False)})
 
 
 def test_mistakes_are_named(tmp_path):

@@ -105,7 +105,7 @@ def test_a_save_of_the_initial_state_abandons_nothing(tmp_path, caplog):
     for step in (5, 0):
         Checkpoints(tmp_path).save(step)
     assert Checkpoints(tmp_path).load() == 5
-    assert "which load() would choose instead of step 0" in caplog.text
+    assert not caplog.text
 
 
 def test_a_save_does_not_wait_for_the_room_of_what_it_prunes(tmp_path, monkeypatch):

@@ -85,6 +85,7 @@ def test_a_dict_takes_any_dict_and_refuses_the_rest(tmp_path):
 
 
 def test_a_resume_names_a_changed_global_batch(tmp_path, caplog):
+    caplog.set_level("INFO", "mpitrain")
     Checkpoints(tmp_path).save(1, data=mt.Sampler(640, 64))
     for batch in (64, 63):
         Checkpoints(tmp_path).load(data=mt.Sampler(640, batch))
@@ -259,7 +260,8 @@ def test_optimizers_and_schedulers_take_only_the_state_of_their_class(tmp_path):
             names.check_optimizer(released, other, model)
 
 
-def test_a_renamed_scheduler_loads_with_a_warning(tmp_path, caplog):
+def test_a_renamed_scheduler_loads(tmp_path, caplog):
+    caplog.set_level("INFO", "mpitrain")
     optimizer = torch.optim.SGD(torch.nn.Linear(2, 2).parameters())
     renamed = type("Decay", (lr_scheduler.StepLR,), {})(optimizer, 1)
     assert round_trip(tmp_path, lr_scheduler.StepLR(optimizer, 7), renamed).step_size == 7

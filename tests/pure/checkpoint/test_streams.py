@@ -91,7 +91,8 @@ def test_a_converted_checkpoint_gives_new_ranks_the_same(tmp_path, capsys):
     assert loaded(tmp_path / "b", 4) == direct
 
 
-def test_a_stream_that_was_not_saved_stays_as_it_is_with_a_warning(tmp_path, caplog):
+def test_a_stream_that_was_not_saved_stays_as_it_is(tmp_path, caplog):
+    caplog.set_level("INFO", "mpitrain")
     together(
         1, lambda comm: Checkpoints(tmp_path, comm=comm).save(1, data=Sampler(100, 1, comm=comm))
     )

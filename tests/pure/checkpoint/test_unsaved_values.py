@@ -63,6 +63,7 @@ def test_a_load_keeps_the_programs_functions_and_says_so_once(checkpoints, caplo
     assert saved.options["activation"] is torch.tanh
     (message,) = caplog.messages
     assert "_extra_state/activation (it was tanh and is relu)" in message
+    assert "others" not in message
 
 
 @pytest.mark.parametrize("wrap", [lambda x: x, nn.Sequential, AveragedModel])
@@ -117,6 +118,12 @@ def test_the_first_load_warns_of_what_a_save_refuses(checkpoints, caplog, make):
     with pytest.raises(mt.errors.UsageError) as refused:
         checkpoints.save(1, **parts)
     assert message.removeprefix("save() will refuse these objects: ") in str(refused.value)
+
+
+def test_a_program_that_only_loads_is_not_warned_of_a_save(checkpoints, caplog):
+    checkpoints.save(1, extra={"loss": 1})
+    assert checkpoints.load(extra={"device": torch.device("cpu")}) == 1
+    assert not caplog.messages
 
 
 def test_that_check_starts_no_loader_and_passes_what_has_no_state_yet(checkpoints, caplog):

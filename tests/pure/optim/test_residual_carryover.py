@@ -237,7 +237,7 @@ def test_a_load_names_what_it_drops_once(before, after, dropped, tmp_path, caplo
             checkpoints.save(4, model=net, optimizer=opt)
 
     run(2, lambda comm: program(comm, before, False))
-    with caplog.at_level(logging.WARNING, "mpitrain.checkpoint"):
+    with caplog.at_level(logging.INFO, "mpitrain.checkpoint"):
         run(2, lambda comm: program(comm, after, True))
     told = [record.getMessage() for record in caplog.records]
     assert told == [

@@ -87,12 +87,14 @@ def test_one_filter_hides_all_but_errors(caplog, capsys):
 
 
 def test_a_fatal_warning_is_not_taken_for_a_failed_save(tmp_path):
+    metric = torch.nn.Identity()
+    metric.state_dict = lambda: warn("of the state", errors.ResultWarning)
     model = torch.nn.Linear(1, 1)
     with warnings.catch_warnings(), mt.Checkpoints(tmp_path, comm="self") as checkpoints:
         checkpoints.save(1, model=model)
         warnings.simplefilter("error", errors.ResultWarning)
-        with pytest.raises(errors.ResultWarning, match="empty state_dict"):
-            checkpoints.save(2, model=model, state={"metric": torch.nn.Identity()})
+        with pytest.raises(errors.ResultWarning, match="of the state"):
+            checkpoints.save(2, model=model, state={"metric": metric})
         assert checkpoints.load(model=model) == 1
 
 
