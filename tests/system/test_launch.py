@@ -79,13 +79,13 @@ def test_a_module_runs_like_a_script(run_launch):
         "[0] Explicit is better than implicit.",
         "[1] Explicit is better than implicit.",
     } <= set(ended.output)
-    assert "joined a group" not in str(ended)
+    assert "independent copies" not in str(ended)
 
 
 @pytest.mark.long
 def test_ranks_that_use_torch_without_a_group_are_reported(run_launch):
-    ended = run_launch(2, ["-m", "torch.version"])
-    assert ended.code == 0 and "none of the 2 ranks joined a group" in ended.errors[-1], ended
+    ended = run_launch(2, "no_group.py", variables={"CUDA_VISIBLE_DEVICES": ""})
+    assert ended.code == 0 and "the 2 ranks ran as independent copies" in ended.errors[-1], ended
 
 
 @pytest.mark.long
