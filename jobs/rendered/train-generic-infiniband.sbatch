@@ -104,6 +104,7 @@ if [[ $restarted == yes ]]; then  # only a person resumes a run whose outcome is
         case $outcome in done) exit 0 ;; stop) exit 76 ;; *) exit 1 ;; esac
     fi
 fi
+export MPITRAIN_REQUEUED=$restarted
 rm -f "$run_dir/stop" "$run_dir/outcome"
 [[ $restarted == yes ]] || replace batch-job ${job_ids:+"$job_ids"} "$SLURM_JOB_ID" || true
 follow_slurm

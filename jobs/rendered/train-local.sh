@@ -36,6 +36,7 @@ fi
 
 restart_options+=(--keep-stop)
 restarts=0
+export MPITRAIN_REQUEUED=no
 while true; do
     rm -f "$run_dir/outcome"
     code=76
@@ -86,4 +87,5 @@ while true; do
         *) exit "$((code ? code : 1))" ;;
     esac
     stop_asked || rm -f "$run_dir/stop"
+    MPITRAIN_REQUEUED=yes
 done

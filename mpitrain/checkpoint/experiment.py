@@ -86,8 +86,12 @@ def is_restart(directory: Any) -> bool:
         return False
     if old.get("command") != _command_line():
         return bool(old.get("requeued"))
-    counts = launch.restart_counts()
-    return any(counts.get(job, 0) > count for job, count in old["counts"].items())
+    return launch.is_restart_of(old["counts"])
+
+
+def count_results(directory: Any) -> int:
+    """Return how many runs in `directory` this process has finished."""
+    return _results[os.path.realpath(directory)]
 
 
 class Experiment:

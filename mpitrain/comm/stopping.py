@@ -35,7 +35,7 @@ from mpitrain import config
 from mpitrain._compat import renamed_arguments
 from mpitrain.comm import ranks
 from mpitrain.executors.engine.control import LOOK_EVERY
-from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.ending import SIGNALS, Ending
 
 # Calls that are further apart wait for their own all-reduce. Answering a call later would use up
@@ -164,6 +164,7 @@ class StopMonitor:
         if self.outcome is not None:
             self._ending._heed(None)
         self.outcome = None
+        resumes.note_finished()
         self.close()
 
     def close(self) -> None:

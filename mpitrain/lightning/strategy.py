@@ -28,7 +28,7 @@ from mpitrain.errors import NotInThisVersion, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.runtime import launch, steps
-from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
@@ -240,8 +240,9 @@ class MPITrainStrategy(DDPStrategy):
             self._monitor = StopMonitor(dist.group.WORLD)
             self._step = self._trainer.global_step
             steps.note_loaded(self._step)
-            if self._position is not None:
+            if self._position is not None and self.is_global_zero:
                 self._monitor.resumed(self._step)
+                resumes.note_load(os.path.dirname(str(self._trainer.ckpt_path)), self._step)
 
     def on_exception(self, exception: BaseException) -> None:
         if self._monitor is not None:
@@ -434,6 +435,8 @@ class MPITrainStrategy(DDPStrategy):
                 self._checks_saves = not warned
             if self._monitor is not None:
                 self._monitor.saved(trainer.global_step, time.monotonic() - self._save_began)
+                remedy = "pass resume=True to MPITrainStrategy, and no ckpt_path to fit"
+                resumes.note_save(trainer.default_root_dir, trainer.global_step, remedy)
 
     def _describe_run(self) -> dict[str, Any]:
         trainer = self._trainer

@@ -535,6 +535,7 @@ def rank_environment(settings, variables=os.environ):
     """
     mine = {name for row in LAUNCHERS.values() for name in row if not name.startswith("SLURM_")}
     mine |= {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MPITRAIN_RESTART_COUNT"}
+    mine |= {"MPITRAIN_REQUEUED"}  # it tells of this launch, not of one that a rank makes
     mine |= {"MPITRAIN_FIRST_NODE", "SLURM_EXPORT_ENV"}  # the latter for the srun of --by or Hydra
     mine |= {"MASTER_ADDR", "MASTER_PORT"} if "MPITRAIN_LAUNCH" in variables else set()
     theirs = {name: value for name, value in variables.items() if name not in mine
@@ -611,11 +612,23 @@ def restart_counts(variables=os.environ):
     names = {
         "SLURM_JOB_ID": "SLURM_RESTART_COUNT",
         "TORCHELASTIC_RUN_ID": "TORCHELASTIC_RESTART_COUNT",
+        "MPITRAIN_REQUEUE_ID": "MPITRAIN_REQUEUE_COUNT",
     }
     if attempt(variables):
         names["MPITRAIN_JOB_ID"] = "MPITRAIN_RESTART_COUNT"
     return {variables[job]: _count(variables.get(count)) or 0
             for job, count in names.items() if job in variables}
+
+
+def is_restart_of(earlier, variables=os.environ):
+    """Say whether this is an automatic restart of the start with these `restart_counts`."""
+    counts = restart_counts(variables)
+    return any(counts.get(job, 0) > count for job, count in earlier.items())
+
+
+def is_requeued(variables=os.environ):
+    """Say whether the batch script runs this launch as an automatic restart; None without one."""
+    return {"yes": True, "no": False}.get(variables.get("MPITRAIN_REQUEUED"))
 
 
 def pop_standby_modules(environ=os.environ):

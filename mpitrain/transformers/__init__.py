@@ -50,6 +50,7 @@ def train(
             with another value is refused. Code and the contents of the data are not compared.
         resume_from_checkpoint: True resumes from the newest complete checkpoint in `output_dir`,
             if there is one, or loads the result of a run that has ended. False starts at step 0.
+            So does None, except that an automatic restart continues what its own job has saved.
             A path names a checkpoint.
         ignore_keys_for_eval: Passed to `trainer.train`.
 

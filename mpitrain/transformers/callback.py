@@ -30,6 +30,7 @@ from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.runtime import steps
+from mpitrain.runtime.preemption import resumes
 from mpitrain.runtime.preemption.lifecycle import REQUEUE
 from mpitrain.transformers import checkpoints, internals
 from mpitrain.transformers.resume import Start, export_state, restore_state, say, stream_position
@@ -144,6 +145,8 @@ class Callback(TrainerCallback):
         if start.saved:
             self._monitor.resumed(state.global_step)
             self._override("eval_on_start", False)  # early stopping would count it
+            if self._trainer.is_world_process_zero():
+                resumes.note_load(start.saved.folder.parent, state.global_step)
         if start.saved and start.saved.folder.name == checkpoints.FINAL and start.finished:
             raise _NothingToTrain
         self._register(kwargs["optimizer"].optimizer)
@@ -206,6 +209,9 @@ class Callback(TrainerCallback):
         if args.should_save:
             checkpoints.saving_marker(args.output_dir, state.global_step).unlink(missing_ok=True)
         self._monitor.saved(state.global_step, time.monotonic() - self._save_began)
+        if self._trainer.is_world_process_zero():
+            remedy = "leave out resume_from_checkpoint"
+            resumes.note_save(args.output_dir, state.global_step, remedy)
         # Exit here: the end of train() may load the best model and delete this checkpoint.
         if self._exits_on_save and not control.should_training_stop:
             monitor, self._monitor = self._monitor, None

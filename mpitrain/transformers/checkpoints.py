@@ -10,6 +10,8 @@ Trainer itself writes our state into every checkpoint, under the key "mpitrain":
     callbacks   those that may have stopped the run early
     ended       whether the run has ended here
     epoch_ended whether the next step begins an epoch; older releases lack it
+    restarts    the job's `launch.restart_counts`; older releases lack it, and `call`
+    call        how many runs the process had finished in this directory
 
 With FSDP2 the method's state is sharded. All ranks write it to the checkpoint's folder `mpitrain`,
 in the format of `Checkpoints`, while Trainer saves the optimizer.

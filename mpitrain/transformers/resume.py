@@ -20,9 +20,11 @@ from mpitrain.checkpoint.experiment import (
     RESTORED,
     TRAINING,
     Experiment,
+    count_results,
     is_restart,
 )
 from mpitrain.errors import CheckpointError, Damaged, Mismatch
+from mpitrain.runtime import launch
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.checkpoints import KEY, Saved
 from mpitrain.transformers.internals import GPU_COUNT, MODEL_SOURCE
@@ -92,11 +94,15 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
     record["start"] = found[0].start + 1 if found else 1
     if args.save_total_limit:
         checkpoints.order_for_rotation(found)
-    if not request:
+    if not request and request is not None:
         return Start(record)
-    if request is True:
-        saved = newest = checkpoints.newest_complete(found)
+    if request is True or request is None:
         final = checkpoints.read_final(output_dir, found)
+        if request is None:  # a new run, which only its own automatic restarts continue
+            found = [each for each in found if _is_of_this_job(each, record)]
+            final = final if final and _is_of_this_job(final, record) else None
+            automatic = True
+        saved = newest = checkpoints.newest_complete(found)
         if final and _has_ended(final, record, automatic):
             if args.save_strategy == "no" and not (saved and _has_ended(saved, record, automatic)):
                 if not is_restart(output_dir):
@@ -131,6 +137,12 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
         warn(f"replacing the run, which has no checkpoint: {str(error).partition('. That run')[0]}")
         return Start(record)
     return Start(record, saved, finished)
+
+
+def _is_of_this_job(saved: Saved, record: dict[str, Any]) -> bool:
+    """Return whether this is an automatic restart of the call of `train` that wrote `saved`."""
+    is_restart = launch.is_restart_of(saved.record.get("restarts", {}))
+    return is_restart and saved.record["call"] == record["call"]
 
 
 def _has_ended(saved: Saved, record: dict[str, Any], automatic: bool) -> bool:
@@ -231,6 +243,8 @@ def _record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
         "length": [args.max_steps, 0] if args.max_steps > 0 else [0, args.num_train_epochs],
         "callbacks": settings.plain(stoppers),
         "ended": False,
+        "restarts": launch.restart_counts(),
+        "call": count_results(args.output_dir),
     }
 
 

@@ -195,6 +195,16 @@ def test_a_job_that_slurm_requeues_goes_on_unless_it_is_stopped_in_the_queue(slu
 
 
 @pytest.mark.waits
+def test_a_job_that_never_finds_its_checkpoint_ends_after_three_requeues(slurm, tmp_path):
+    program = [str(HERE / "programs" / "new_directory.py")]
+    job = slurm.submit(tmp_path, 0, nodes=1, program=program)
+    job.wait("FAILED")
+    assert job.restarts() == 3 and job.show("ExitCode") == "76:0", job.text()
+    assert job.outcome()[0] == "stop" and "3 restarts in a row" in job.outcome()[1]
+    assert job.text().count("unless you set hydra.run.dir") == 3, job.text()
+
+
+@pytest.mark.waits
 def test_restarts_work_with_export_none_and_a_total_of_gpus(slurm, tmp_path):
     keys = {"max_restarts": 1, "standby": "json", "spare_nodes": 1}
     keys["setup"] = [f"PATH={slurm.run('printenv', 'PATH').strip()}"]  # to find this Slurm

@@ -50,8 +50,8 @@ def test_ctrl_c_raises_keyboard_interrupt(start_launch):
     launched = running(start_launch, 3)
     launched.process.send_signal(signal.SIGINT)
     ended = launched.finish()
-    assert "[0] saved" in ended.output and ended.code == 76 and len(ended.errors) == 2, ended
-    assert "saw no step saved: unless the program saves" in ended.errors[1]
+    assert "[0] saved" in ended.output and ended.code == 76, ended
+    assert len(ended.errors) == 1, "nothing is said against a save that mpitrain cannot see"
 
 
 @pytest.mark.long

@@ -12,7 +12,8 @@ NAMES = """plain methods scaler optimizers resume sampler history model_checkpoi
 other_batch_size evaluation finished whole_epochs partial_epochs unusual_positions combined_loaders
 derived_weights replaced_optimizer devices pauses fabric requeued stateful_loader experiments
 same_samples resume_option named_checkpoint last last_in_shared_root unreadable rate_finder
-seeds_of_test_workers wrappers_and_export other_internals pytorch_lightning_package"""
+seeds_of_test_workers wrappers_and_export other_internals pytorch_lightning_package
+repeated_restart"""
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 

@@ -19,7 +19,7 @@ from mpitrain.cli.launcher.job import TIMED_OUT, Job, handled_signals
 from mpitrain.cli.launcher.output import say
 from mpitrain.cli.launcher.placement import Placement
 from mpitrain.runtime import attempts, launch, records
-from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, Outcome
 from mpitrain.utils import run_clock
 
@@ -50,9 +50,10 @@ class Launch:
         `variables` are added to the ranks' environment. `shortage` is a warning about /dev/shm.
         """
         verdict.begin(run_dir)
+        requeues = verdict.count_requeues(run_dir)
         if obstacle := self._placement.obstacle:
             return _not_started(run_dir, obstacle)
-        variables = {**variables, "MPITRAIN_JOB_ID": self._job_id}
+        variables = {**variables, **requeues, "MPITRAIN_JOB_ID": self._job_id}
         with _deferring(self._signals):
             if self._options.stage_env and (code := self._stage_environment(run_dir)):
                 return code
@@ -184,6 +185,8 @@ class Launch:
             outcome.record(
                 job.run_dir, Outcome(FAILED, f"{verdict.describe(job, code)}; {repeated}")
             )
+            return False
+        if resumes.why_to_stop(job.run_dir):
             return False
         if number == limit:
             say(f"not restarted: --max-restarts {limit} is reached")

@@ -4,10 +4,12 @@ The ranks know best whether all steps are done, unless they fail afterwards. A r
 lost is a reason to run the job again, an exception of the program is not.
 """
 
+import uuid
+
 from mpitrain.cli.launcher.output import say
-from mpitrain.runtime import records, relay
+from mpitrain.runtime import launch, records, relay
 from mpitrain.runtime.cause import SIGNAL
-from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, STOP, Outcome
 
 # exceptions that tell of a fault of the world, not of the program
@@ -19,6 +21,19 @@ def begin(run_dir):
     """Forget an earlier launch's outcome, and note that a new one starts."""
     outcome.clear(run_dir)
     outcome.note_start(run_dir)
+
+
+def count_requeues(run_dir):
+    """Return the variables by which the ranks know an automatic restart under any scheduler."""
+    if launch.is_requeued() is None:
+        return {}
+    name, _, count = outcome.noted(run_dir, outcome.REQUEUES).partition(" ")
+    if launch.is_requeued() and count.isdecimal():
+        count = str(int(count) + 1)
+    else:
+        name, count = uuid.uuid4().hex, "0"
+    outcome.replace(run_dir, outcome.REQUEUES, f"{name} {count}")
+    return {"MPITRAIN_REQUEUE_ID": name, "MPITRAIN_REQUEUE_COUNT": count}
 
 
 def settle(job, code, restarted=False):
@@ -34,11 +49,12 @@ def settle(job, code, restarted=False):
                    heeded == outcome.SIGNALLED)
     stopped = request and first.verdict in (STOP, REQUEUE)
     unsaved = stopped and outcome.starts(job.run_dir)[-1:] == [step]
-    if unsaved:
-        say(f"mpitrain saw no step saved{f' after {step}' if step else ''}: unless the program "
-            "saves with its own code or another library, this stop saved nothing")
+    # A program that has taken the request, and of which no step is known, may save by itself.
+    if unsaved and (step or heeded == outcome.UNHANDLED):
+        say(f"this stop saved nothing{f' after step {step}' if step else ''}; to keep the last "
+            "steps, save when mpitrain.should_stop() returns True")
     elif code == 0 and left is None and step and request and asked:
-        say(f"stopped as asked; step {step} is saved, the same command resumes")
+        say(f"stopped as asked; step {step} is saved")
     if code == 0 and left is None and request and not asked:
         say("the program did not act on the request to stop and has finished; "
             "one that stops early exits with code 75 or 76")
@@ -50,14 +66,18 @@ def settle(job, code, restarted=False):
         say(f"no step after {step}, which was loaded, has been saved: {advice}")
     size = len(job.records.processes)
     if code == 0 and not (request or asked) and records.ended_alone(job.run_dir, size):
-        say(f"none of the {size} ranks joined a group, so they ran as independent copies; to "
-            "train together, call mpitrain.init() or torch.distributed.init_process_group(), or "
-            "use Accelerator(cpu=True) on CPUs")
+        say(f"the {size} ranks ran as independent copies; to train together, call mpitrain.init() "
+            "or torch.distributed.init_process_group(); with Accelerate on CPUs, export "
+            "ACCELERATE_USE_CPU=true")
     first = outcome.overruled(first, request)
     planned = code == 0 or (request is not None and request.verdict == REQUEUE)
     if first.verdict == REQUEUE and planned and not step:  # it may write checkpoints of its own
         outcome.note_requeued(job.run_dir)
     result = outcome.worth_another(first, outcome.counted_starts(job.run_dir), step)
+    if reason := resumes.why_to_stop(job.run_dir):
+        resumes.reset(job.run_dir)  # for the next job, which a person starts
+        if result.verdict in (REQUEUE, STOP):  # a batch script requeues a stop by preemption
+            result = Outcome(STOP, reason)
     result = outcome.record(job.run_dir, result)
     if relay.unwritten(job.run_dir):
         say(f"no space is left in {str(job.run_dir)!r}, so its logs and records are incomplete; "

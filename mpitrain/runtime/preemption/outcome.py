@@ -3,7 +3,10 @@
     outcome   first line the verdict, second line why, in words; see VERDICTS
     saved     the newest step that is saved, and the seconds that saving took
     starts    a line for each start: the step that was saved then, and whether it was loaded, or
-              `requeued` on request with nothing known of its progress
+              `requeued` on request with nothing known of its progress; `advanced` once the next
+              start has loaded a new checkpoint
+    requeues  an id that a batch script's automatic starts share, and how many came before
+    resumes   what the starts have loaded and saved; see `resumes`
     snapshot  the step that this start has loaded from a node-local snapshot, which is not saved
     signals   the numbers of the signals that the launcher has got, for `signals.Forwarder`
     heeded    how the program took the request to stop: `polled`, `signalled` or `unhandled`
@@ -23,6 +26,7 @@ run stops is decided in `ending`, and what may follow in `lifecycle`. Standard l
 """
 
 import os
+import re
 import signal
 from functools import reduce
 from typing import NamedTuple
@@ -35,6 +39,7 @@ from mpitrain.utils import filesystem
 CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
 WELL = (CODES[REQUEUE], CODES[STOP])  # exit codes of a program that ended in order
 OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
+REQUEUES = "requeues"
 FINALIZE_TIMEOUT, SNAPSHOT = "finalize-timeout", "snapshot"
 SIGNALS, HEEDED, LEFT, EXIT_CODE = "signals", "heeded", "left", "exit-code"
 POLLED, SIGNALLED, UNHANDLED = "polled", "signalled", "unhandled"
@@ -172,6 +177,11 @@ def note(run_dir, name, text):
         _write(run_dir, name, f"{text}\n")
 
 
+def replace(run_dir, name, text):
+    """Write the file REQUEUES, or that of `resumes`."""
+    _write(run_dir, name, f"{text}\n")
+
+
 def noted(run_dir, name):
     """Return the text of one of these files, '' if it is missing."""
     return _read(run_dir, name).strip()
@@ -215,6 +225,14 @@ def note_requeued(run_dir):
     _write(run_dir, STARTS, _read(run_dir, STARTS).rstrip("\n") + " requeued\n")
 
 
+def note_advanced(run_dir):
+    """Note that the start before this one made progress, though stages may count the same steps."""
+    lines = _read(run_dir, STARTS).splitlines()
+    if len(lines) > 1 and not lines[-2].endswith(" advanced"):
+        lines[-2] += " advanced"
+        _write(run_dir, STARTS, "\n".join(lines) + "\n")
+
+
 def was_idle(run_dir):
     """Return the step that the last start has loaded if none was saved after it, else 0."""
     last = _read(run_dir, STARTS).splitlines()[-1:]
@@ -228,8 +246,8 @@ def starts(run_dir):
 
 
 def counted_starts(run_dir):
-    """Return the `starts` after the last one that was requeued with unknown progress."""
-    later = _read(run_dir, STARTS).rpartition("requeued")[2]
+    """Return the `starts` after the last one that has, or may have, made progress."""
+    later = re.split("requeued|advanced", _read(run_dir, STARTS))[-1]
     return [int(word) for word in later.split() if word.isdigit()]
 
 

@@ -69,9 +69,10 @@ def test_a_finished_run_that_is_started_again_gets_advice_for_any_program(tmp_pa
 @pytest.mark.parametrize(
     "loaded, saved, heeded, code, said",
     [
-        (0, 0, outcome.SIGNALLED, 0, "saw no step saved: unless the program saves"),
-        (0, 0, outcome.UNHANDLED, 143, "saw no step saved: unless the program saves"),
-        (120, 120, outcome.POLLED, 0, "saw no step saved after 120: unless"),
+        (0, 0, outcome.SIGNALLED, 0, ""),
+        (0, 0, outcome.POLLED, 0, ""),
+        (0, 0, outcome.UNHANDLED, 143, "this stop saved nothing; to keep"),
+        (120, 120, outcome.POLLED, 0, "this stop saved nothing after step 120"),
         (120, 150, outcome.POLLED, 0, "step 150 is saved"),
         (0, 0, "", 0, "did not act on the request"),
     ],
@@ -87,8 +88,8 @@ def test_a_stop_says_what_was_saved(tmp_path, capsys, loaded, saved, heeded, cod
     ending = (0.0, code, "ended by SIGTERM") if code else None
     job = SimpleNamespace(run_dir=tmp_path, ending=ending, first=None, records=records)
     assert verdict.settle(job, code) == (code or (76 if heeded else 0))
-    (line,) = capsys.readouterr().err.splitlines()
-    assert said in line
+    lines = capsys.readouterr().err.splitlines()
+    assert len(lines) == bool(said) and all(said in line for line in lines)
 
 
 @pytest.mark.parametrize(

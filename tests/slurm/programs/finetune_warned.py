@@ -47,7 +47,7 @@ for callback, folder in (Wait, out), (SaveAgain, out / "straight"):
     def train_with_callback(trainer, callback=callback, **method):
         trainer.add_callback(callback)
         trainer.args.dataloader_num_workers = 1
-        return train(trainer, **method)
+        return train(trainer, **method | {"resume_from_checkpoint": None})  # as TRL's scripts do
 
     finetune.train = train_with_callback
     finetune.main([*options, f"--out={folder}"])

@@ -52,6 +52,7 @@ import mpitrain as mt
 from mpitrain.lightning import MPITrainStrategy, last_checkpoint
 from mpitrain.lightning.history import append_history
 from mpitrain.runtime import attempts, launch
+from mpitrain.runtime.preemption import resumes
 
 RANK, SIZE = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
 ACCUMULATE, CLIP, EPOCHS, SHARE = 2, 0.05, 2, 0.05
@@ -690,6 +691,26 @@ def experiments():
     assert fit("stage 2", Module(signal_at=0), RESUME).code is not None
     with warns("dataset 0 was 48 and is 24"):
         fit("stage 1", Slower(), RESUME, DataLoader(DATA[:24], 2), max_steps=1)
+
+
+def repeated_restart():
+    """Of two requeues, only the one that loads nothing warns."""
+    (run_dir := out / "repeated-job").mkdir(exist_ok=True)
+    for count, resume in enumerate([True, True, False]):
+        resumes._loaded.clear()
+        resumes._written.clear()
+        job = {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": str(count)}
+        with (
+            mock.patch.dict(os.environ, job, MPITRAIN_RUN_DIR=str(run_dir)),
+            warnings.catch_warnings(record=True) as caught,
+        ):
+            warnings.simplefilter("always")
+            module = Module(signal_at=STEPS * ACCUMULATE if count == 1 else 0)
+            assert fit("repeated", module, {"resume": resume}).code is not None
+        dist.barrier()
+        (run_dir / "stop").unlink(missing_ok=True)
+        warned = any("pass resume=True" in str(each.message) for each in caught)
+        assert warned == (RANK == 0 and not resume)
 
 
 def check_stops(start):

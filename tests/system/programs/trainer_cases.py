@@ -35,7 +35,9 @@ from transformers import (
 )
 
 import mpitrain as mt
+from mpitrain.checkpoint import experiment
 from mpitrain.runtime import attempts, launch
+from mpitrain.runtime.preemption import resumes
 from mpitrain.transformers import synchronize, train
 from mpitrain.utils import private_names
 
@@ -464,6 +466,48 @@ def without_saves_a_stopped_run_resumes_and_a_finished_one_trains_again():
     for _ in range(2):
         step = stop("unsaved", 2, {})
         assert [count_steps(make("unsaved")) for _ in range(2)] == [STEPS - step, STEPS]
+
+
+def as_start(job, count):
+    """Let the calls within be those of a start of Slurm's `job`, after `count` requeues."""
+    resumes._loaded.clear()
+    resumes._written.clear()
+    experiment._results.clear()
+    return mock.patch.dict(os.environ, SLURM_JOB_ID=job, SLURM_RESTART_COUNT=str(count))
+
+
+@case
+def none_resumes_only_what_the_restarted_job_has_saved():
+    none, options = {"resume_from_checkpoint": None}, {"save_total_limit": 1}
+    with as_start("6", 0):
+        stop("none", 6, none, **options)
+    with as_start("7", 1):  # its first start has saved nothing
+        step = stop("none", 2, none, **options)
+    with as_start("7", 2), warnings.catch_warnings():
+        warnings.simplefilter("error", mt.errors.MPITrainWarning)
+        assert count_steps(make("none", **options), **none) == STEPS - step
+    with as_start("8", 0):
+        assert count_steps(make("none", **options), **none) == STEPS
+
+
+@case
+def none_does_not_resume_another_run_of_the_job():
+    none, options = {"resume_from_checkpoint": None}, {"save_total_limit": 1}
+    with as_start("9", 0):
+        train(make("folds", **options), **none)
+        stop("folds", 2, none, **options)
+    with as_start("9", 1):  # the first fold has other data than the one that stopped
+        assert count_steps(make("folds", **options), **none) == STEPS
+
+
+@case
+def a_restart_that_is_sent_back_to_step_0_warns():
+    false = {"resume_from_checkpoint": False}
+    with as_start("10", 0):
+        stop("false", 2, false)
+    with as_start("10", 1):
+        warning = launch.launched() and "leave out resume_from_checkpoint"
+        assert count_steps(make("false", save_at(1)), warning, **false) == STEPS
 
 
 @case

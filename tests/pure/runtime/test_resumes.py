@@ -1,0 +1,156 @@
+"""An automatic restart that does not load the last save warns, and three of them end the job."""
+
+import warnings
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import mpitrain as mt
+from mpitrain.cli.launcher import verdict
+from mpitrain.comm.stopping import StopMonitor
+from mpitrain.runtime.preemption import outcome, resumes
+from mpitrain.runtime.preemption.outcome import REQUEUE, STOP
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Return a function that runs a program as one start of a batch job, up to its time limit."""
+    (run_dir := tmp_path / "run").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("MPITRAIN_RUN_DIR", str(run_dir))
+
+    def start(program, requeued=True, request=(REQUEUE, "time limit")):
+        """Return the verdict and the warnings."""
+        monkeypatch.setenv("MPITRAIN_REQUEUED", "yes" if requeued else "no")
+        monkeypatch.setattr(resumes, "_loaded", {})
+        monkeypatch.setattr(resumes, "_written", set())
+        outcome.remove(run_dir, "stop")
+        verdict.begin(run_dir)
+        for name, value in verdict.count_requeues(run_dir).items():
+            monkeypatch.setenv(name, value)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", mt.errors.ResultWarning)
+            program()
+        outcome.ask(run_dir, *request)
+        records = SimpleNamespace(processes={}, failures={})
+        verdict.settle(
+            SimpleNamespace(run_dir=run_dir, ending=None, first=None, records=records), 0
+        )
+        texts = [str(each.message) for each in caught if "automatic restart" in str(each.message)]
+        return outcome.read(run_dir).verdict, texts
+
+    return start
+
+
+def train(directory, steps, until=1000, loads=True, blocking=True):
+    """Resume, train for `steps` steps or up to step `until`, and save; return the steps trained."""
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    with mt.Checkpoints(directory) as checkpoints:
+        first = checkpoints.load(model, optimizer) if loads else 0
+        last = min(first + steps, until)
+        checkpoints.save(last, model, optimizer, blocking=blocking)
+    return last - first
+
+
+@pytest.mark.parametrize(
+    "program, cause",
+    [
+        (lambda n: train(f"outputs/{n}", 50 + n), "hydra.run.dir"),
+        (lambda n: train(f"outputs/{n}", 50), "hydra.run.dir"),
+        (lambda n: train("out", 50 - n, loads=False), "call load() in every start"),
+        (lambda n: (train(f"{n}/a", 9), train(f"{n}/a", n + 1)), "hydra.run.dir"),
+    ],
+    ids=["new directory", "equal steps", "no load", "loads its own save"],
+)
+def test_the_third_restart_from_the_beginning_ends_the_job(start, program, cause):
+    results = [start(lambda n=n: program(n)) for n in range(4)]
+    assert [result for result, _ in results] == [REQUEUE, REQUEUE, REQUEUE, STOP]
+    assert [len(texts) for _, texts in results] == [0, 1, 1, 1]
+    assert cause in results[1][1][0]
+    assert "did not load the last checkpoint" in outcome.read("run").why
+    assert start(lambda: train("mended", 5), requeued=False) == (REQUEUE, [])
+
+
+def test_loading_a_finished_stage_counts_as_progress_only_once(start):
+    def program(number):
+        train("first", 9, until=9)
+        train(f"second/{number}", 50 + number)
+
+    assert [start(lambda n=n: program(n))[0] for n in range(5)] == [REQUEUE] * 4 + [STOP]
+
+
+def test_a_preempted_job_is_ended_too_and_its_starts_show_step_0(start):
+    for number in range(4):
+        start(lambda n=number: train(f"{n}", 5 + n), request=(STOP, outcome.TERMINATED))
+    assert "did not load" in outcome.read("run").why, "a batch script requeues after SIGTERM"
+    assert outcome.starts("run") == [0, 0, 0, 0]
+
+
+@pytest.mark.long
+def test_a_save_in_the_background_counts(start):
+    start(lambda: train("a", 5, blocking=False))
+    assert len(start(lambda: train("b", 5))[1]) == 1
+
+
+def test_a_restart_that_resumes_begins_the_count_again(start):
+    for directory in "abccde":
+        assert start(lambda directory=directory: train(directory, 5))[0] == REQUEUE
+
+
+def test_a_start_by_a_person_may_begin_again(start):
+    for directory in "abcde":
+        assert start(lambda d=directory: train(d, 5 + ord(d)), requeued=False) == (REQUEUE, [])
+
+
+def all_stages(number):
+    """Every start ends in the middle of the next stage, at the same step."""
+    for stage in range(number):
+        train(f"stage{stage}", 20, until=20)
+    train(f"stage{number}", 10)
+
+
+def stage_from_the_one_before(number):
+    if number:
+        mt.Checkpoints(f"stage{number - 1}").load(torch.nn.Linear(1, 1))
+    train(f"stage{number}", 20)
+
+
+def finished_stage(number):
+    """As an adapter does. Later starts skip the stage without loading it."""
+    train(f"stage{number}", 20 + number)
+    StopMonitor("self").finished()
+
+
+def best_model_saved_last(number):
+    if number % 2:  # the other starts are killed before their first checkpoint
+        train("last", 5)
+    else:
+        mt.Checkpoints("last").load(torch.nn.Linear(1, 1))
+    train("best", 100 + number, loads=False)
+
+
+def export_beside_own_checkpoints(number):
+    mt.Checkpoints("export").save(5 + number, torch.nn.Linear(1, 1))
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        lambda number: train("out", 5),
+        all_stages,
+        stage_from_the_one_before,
+        finished_stage,
+        best_model_saved_last,
+        export_beside_own_checkpoints,
+    ],
+)
+def test_a_job_that_makes_progress_is_requeued_in_silence(start, program):
+    for number in range(5):
+        assert start(lambda number=number: program(number)) == (REQUEUE, [])
+
+
+def test_a_job_that_loads_and_saves_the_same_step_still_ends(start):
+    results = [start(lambda: train("out", 5, until=5)) for _ in range(4)]
+    assert results == [(REQUEUE, [])] * 3 + [(STOP, [])]
