@@ -76,6 +76,8 @@ def _kept_equal(model: Any, optimizer: Any, size: int) -> set[str]:
 def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
     """Make `state` save per rank what differs, and return its paths. Collective.
 
+    Buffers are not among the paths, because a forward pass may update them on each rank.
+
     sampled: The `samples` of all ranks.
     """
     first: dict[Any, int] = {}
@@ -108,7 +110,6 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
         own = {name: value for name, value in state.buffers.items() if name in names}
         row = per_rank.Row(own, "/model")
         state.add_rows(per_rank.BUFFERS, row, comm.all_gather_object(row.nbytes))
-        paths += sorted(f"/model/{x}" for x in names if not x.endswith(per_rank.STATISTICS))
     return paths
 
 

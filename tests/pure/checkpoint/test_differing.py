@@ -139,3 +139,11 @@ def test_each_rank_gets_the_extra_state_of_its_model_back(tmp_path):
     save(tmp_path, saved)
     together(2, lambda comm: Checkpoints(tmp_path, comm=comm).load(**loaded[comm.rank]))
     assert [parts["model"].count for parts in loaded] == [0, 7]
+
+
+def test_any_buffer_may_differ(tmp_path, caplog):
+    ranks = [build(), build()]
+    for rank, parts in enumerate(ranks):
+        parts["model"].register_buffer("max_val", torch.tensor(1.0 + rank))
+    save(tmp_path, ranks)
+    assert not caplog.text
