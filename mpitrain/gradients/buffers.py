@@ -83,7 +83,7 @@ class Buffers:
         unique = {}  # modules may share a buffer
         for module, name in self._names:
             buffer = getattr(module, name, None)
-            if buffer is not None and (self._mode != "mean" or _has_mean(buffer)):
+            if isinstance(buffer, torch.Tensor) and (self._mode != "mean" or _has_mean(buffer)):
                 unique[id(buffer)] = buffer
         return [tensor for buffer in unique.values() for tensor in data_of(buffer)]
 

@@ -117,3 +117,17 @@ def test_what_a_program_makes_of_a_buffer_before_the_step_stays():
         return net.kind.mean.tolist()
 
     assert run(SIZE, program) == [[7.0] * 4] * SIZE
+
+
+def test_a_buffer_may_be_replaced_by_a_number():
+    def program(comm):
+        net = torch.nn.ParameterList([torch.zeros(1)])
+        net.register_buffer("factor", torch.ones(1))
+        opt = DistributedOptimizer(torch.optim.SGD(net.parameters(), 1.0), net, comm)
+        del net.factor
+        net.factor = 1.0 + comm.rank
+        (net[0] * net.factor).backward()
+        opt.step()
+        return net[0].item()
+
+    assert run(2, program) == [-1.5, -1.5]
