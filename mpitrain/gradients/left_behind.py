@@ -103,7 +103,11 @@ def _without_hooks(name, module, *args):
     object.__setattr__(module, "__dict__", _attributes(module))
     try:
         return getattr(module, name)(*args)
-    finally:
+    finally:  # keep what the method has set on the module, or deleted from it
+        ours = {key: attributes[key] for key in attributes.keys() & {*_HOOKS, *_METHODS}}
+        changed = vars(module) | ours
+        attributes.clear()
+        attributes.update(changed)
         object.__setattr__(module, "__dict__", attributes)
 
 

@@ -83,3 +83,18 @@ def test_a_script_waits_for_what_is_under_way():
     left_behind.before(module, lambda module, args: None, lambda module, args: waited.append(1))
     torch.jit.script(torch.nn.Sequential(module))
     assert waited == [1]
+
+
+def test_what_deepcopy_changes_in_the_original_stays():
+    class Counted(torch.nn.Identity):
+        def __deepcopy__(self, memo):
+            self.copies += 1
+            del self.cache
+            return Counted()
+
+    module, calls = Counted(), []
+    module.copies, module.cache = 0, None
+    left_behind.before(module, lambda module, args: calls.append(args))
+    copy.deepcopy(module)
+    module(7)
+    assert (module.copies, hasattr(module, "cache"), calls) == (1, False, [(7,)])
