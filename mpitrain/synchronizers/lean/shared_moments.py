@@ -83,7 +83,9 @@ def _row_means(tensor: Tensor) -> Tensor:
 
 def _scale(moments: Tensor, rows: Tensor, columns: Tensor) -> None:
     """Fit the rows' means, and then the columns'. Zeros get a floor first, or they would stay."""
-    moments.addcmul_(FLOOR * rows, columns / (columns.mean() + TINY))
+    row_floor = (FLOOR * rows).nan_to_num_(posinf=0.0)  # a moment may overflow on any replica
+    column_floor = (columns / (columns.mean() + TINY)).nan_to_num_()
+    moments.addcmul_(row_floor, column_floor)
     moments.mul_(_ratio(rows, _row_means(moments)))
     moments.mul_(_ratio(columns, moments.mean(0, keepdim=True)))
 

@@ -98,3 +98,18 @@ def test_a_lazy_module_trains_on_several_nodes():
 
     within_round, after_round = zip(*run(3, program, nodes=(0, 0, 1)), strict=True)
     assert (replicas(within_round), replicas(after_round)) == ([0, 0, 2], [0, 0, 0])
+
+
+def test_an_infinite_second_moment_does_not_spread():
+    def program(comm):
+        net = torch.nn.ParameterList([torch.zeros(3, 4)])
+        inner = torch.optim.Adam(net.parameters())
+        opt = mt.DistributedOptimizer(inner, net, comm, synchronizer=mt.LeanDiLoCo(every=1))
+        for _ in range(17):  # the moments are shared after 16
+            net[0].grad = torch.ones(3, 4)
+            net[0].grad[0, 0] = 1e30 if comm.rank else 1  # its square overflows
+            opt.step()
+        assert net[0].isfinite().all()
+        return inner.state[net[0]]["exp_avg_sq"].isfinite().sum().item()
+
+    assert run(2, program) == [12, 11]
