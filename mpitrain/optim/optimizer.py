@@ -738,7 +738,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def _step_supports_amp_scaling(self) -> bool:
         """GradScaler reads this before each step. With local steps, `grad_scaler` does its job."""
-        self.companions.may_scale = True
+        self.companions.note_scaler()
         return self._coordinator is not None and self._coordinator.strategy.rounds.local
 
     def __getattr__(self, name: str) -> Any:

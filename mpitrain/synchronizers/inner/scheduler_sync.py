@@ -3,7 +3,7 @@
 A rank that has run out of batches, or is slower than the others, calls them less often. It copies
 their state from the leading rank before it trains again. The program names them with
 `optimizer.register_state`. For released programs that do not, two deprecated fallbacks search the
-heap and the call stack; they are at the end of this file.
+heap and the call stack. Only one GradScaler is ever copied: others may serve other optimizers.
 """
 
 import gc
@@ -11,6 +11,7 @@ import pickle
 import sys
 import weakref
 from collections.abc import Callable, Iterable
+from itertools import chain
 from types import FrameType
 from typing import Any
 
@@ -19,7 +20,13 @@ from torch.amp import GradScaler
 from torch.optim.lr_scheduler import LRScheduler
 
 from mpitrain.errors import MPITrainDeprecationWarning, ResultWarning, UsageError
-from mpitrain.utils.torch_compat import SCALED_STEP, SCALER_STEP
+from mpitrain.utils.torch_compat import (
+    SCALED_STEP,
+    SCALER_STEP,
+    chained_schedulers,
+    never_compile,
+    scale_if_any,
+)
 from mpitrain.utils.user_code import warn
 
 REGISTER = "call optimizer.register_state(scheduler, scaler)"
@@ -57,6 +64,12 @@ class SchedulerSync:
                 "GradScaler, DistributedOptimizer(..., scaler=scaler)"
             )
 
+    @never_compile
+    def note_scaler(self) -> None:
+        """Call it when a GradScaler is about to step the optimizer, or to skip the step."""
+        self.may_scale = True
+        self.active_scaler()
+
     def active_scaler(self) -> GradScaler | None:
         """Return the GradScaler of the step in progress, or None."""
         if isinstance(self.scaler, GradScaler):
@@ -66,47 +79,94 @@ class SchedulerSync:
             self._unregistered, self.may_scale = weakref.ref(scaler), True
         return scaler
 
-    def state(self) -> tuple[list[Any], list[Any]]:
-        """Return the options of each parameter group, and (class name, state) of each object."""
-        groups, objects = self._optimizer.param_groups, self._all()
+    def state(self) -> tuple[list[Any], list[Any], dict[str, Any]]:
+        """Return the arguments of `load`."""
+        groups, objects = self._optimizer.param_groups, self._objects()
         options = [{key: group[key] for key in group if key != "params"} for group in groups]
         scheduled = any("initial_lr" in group for group in groups)
         if scheduled and all(isinstance(item, GradScaler) for item in objects):
             warn(
-                "the optimizer has a scheduler that is not registered, so ranks that made fewer "
-                f"steps cannot catch up with its schedule: {REGISTER}",
-                ResultWarning,
+                "the optimizer has an 'initial_lr' from a scheduler that is not registered, so "
+                "ranks that made fewer steps cannot catch up with its schedule: pass it, or an "
+                "object that holds your step counter, to optimizer.register_state()"
             )
-        return options, [(_name(item), _picklable(item.state_dict())) for item in objects]
+        states = [(_name(item), _picklable(item.state_dict())) for item in objects]
+        return options, states, self._unregistered_state()
 
-    def load(self, options: list[Any], states: list[Any]) -> None:
-        """Load what `state` has returned on another rank."""
-        objects = self._all()
+    def load(self, options: list[Any], states: list[Any], scaler_state: dict[str, Any]) -> None:
+        """Load what `state` has returned on another rank.
+
+        Args:
+            options: Those of each parameter group.
+            states: The class name and the state of each object.
+            scaler_state: That of a GradScaler that is not registered; empty if there is none.
+        """
+        objects = self._objects()
         if [_name(item) for item in objects] == [name for name, _ in states]:
             for item, (_, state) in zip(objects, states, strict=True):
                 if state:
                     item.load_state_dict(state)
         else:
-            warn(
-                f"this rank has {[_name(item) for item in objects]} and cannot load the state of "
-                f"the leading rank's {[name for name, _ in states]}: {REGISTER} on all ranks",
-                ResultWarning,
-            )
+            _warn_not_loaded([name for name, _ in states])
+        if scaler_state:
+            self._load_unregistered(scaler_state)
         for group, theirs in zip(self._optimizer.param_groups, options, strict=True):
             group.update(theirs)
 
     def _registered(self) -> list[Any]:
         return [item for reference in self._references if (item := reference()) is not None]
 
-    def _all(self) -> list[Any]:
+    def _objects(self) -> list[Any]:
+        """Return the registered objects, and the other schedulers unless those are complete."""
         registered = self._registered()
-        candidates = [self._unregistered()] if self.complete else _search_heap(self._optimizer)
-        known = {id(None), *map(id, registered)}
-        found = [item for item in candidates if id(item) not in known]
-        if found:
-            text = f"searching the program for the {_name(found[0])} is deprecated: {REGISTER}"
-            warn(text, MPITrainDeprecationWarning)
+        if self.complete:
+            return registered
+        found = _search_schedulers(self._optimizer, registered)
+        names = list(map(_name, found))
+        if len(set(names)) < len(names):
+            warn(f"ranks may mix up the states of the unregistered schedulers {names}: {REGISTER}")
+        elif names:
+            _warn_deprecated(names[0])
         return registered + found
+
+    def _unregistered_state(self) -> dict[str, Any]:
+        """Return the state of the scaler that has stepped the optimizer, or of the only one."""
+        if isinstance(self.scaler, GradScaler):
+            return {}
+        scaler = self._unregistered()
+        if scaler is None and not self.complete:  # the program may unscale and step by itself
+            scaler = _only(_search_scalers())
+        if scaler is None or not scaler.is_enabled():
+            return {}
+        _warn_deprecated("GradScaler")
+        return dict(scaler.state_dict())
+
+    def _load_unregistered(self, state: dict[str, Any]) -> None:
+        scaler = self._unregistered()
+        if scaler is None:  # this rank has had no batch, so among several its own is still unused
+            scalers = _search_scalers()
+            scaler = _only(scalers) or _only([x for x in scalers if scale_if_any(x) is None])
+        if scaler is None:
+            _warn_not_loaded(["GradScaler"])
+        else:
+            scaler.load_state_dict(state)
+
+
+def _only(scalers: list[GradScaler]) -> GradScaler | None:
+    return scalers[0] if len(scalers) == 1 else None
+
+
+def _warn_not_loaded(names: list[str]) -> None:
+    warn(
+        "this rank has made fewer steps, and cannot tell which of its objects are to take over "
+        f"the state of the leading rank's {names}: {REGISTER} on all ranks",
+        ResultWarning,
+    )
+
+
+def _warn_deprecated(name: str) -> None:
+    text = f"searching the program for the {name} is deprecated: {REGISTER}"
+    warn(text, MPITrainDeprecationWarning)
 
 
 def _reference(item: Any) -> Callable[[], Any]:
@@ -133,23 +193,31 @@ def _picklable(state: dict[str, Any]) -> dict[str, Any] | None:
 # -- deprecated fallbacks; do not extend -----------------------------------------------------------
 
 
-def _search_heap(optimizer: torch.optim.Optimizer) -> list[Any]:
-    """Return the schedulers of `optimizer` and all scalers, in the same order on all ranks.
+def _search_schedulers(optimizer: torch.optim.Optimizer, registered: list[Any]) -> list[Any]:
+    """Return the unregistered schedulers of `optimizer` by class name, without their parts."""
+    groups = optimizer.param_groups  # shared with its wrappers
+    found = _search_heap(LRScheduler)
+    ours = [item for item in found if getattr(item.optimizer, "param_groups", None) is groups]
+    parts = chain.from_iterable(map(chained_schedulers, ours))  # their state is in their owner's
+    covered = set(map(id, chain(registered, parts)))
+    return sorted((item for item in ours if id(item) not in covered), key=_name)
+
+
+def _search_scalers() -> list[GradScaler]:
+    return list(filter(GradScaler.is_enabled, _search_heap(GradScaler)))
+
+
+def _search_heap(base: type) -> list[Any]:
+    """Return the instances of `base`, in an order that may differ between ranks.
 
     Takes about 10 ms, and misses objects after gc.freeze(). gc.get_objects() would hold the tuples
     that other threads are building, which then fail.
     """
-    kinds = LRScheduler, GradScaler
-    classes: list[type] = list(kinds)
+    classes = [base]
     for kind in classes:  # the loop appends to it
         subclasses: list[type] = kind.__subclasses__()
         classes += [subclass for subclass in subclasses if subclass not in classes]
-    found = [item for item in gc.get_referrers(*classes) if issubclass(type(item), kinds)]
-    groups = optimizer.param_groups  # shared with its wrappers
-    scalers = [item for item in found if not isinstance(item, LRScheduler)]
-    schedulers = [item for item in found if isinstance(item, LRScheduler)]
-    ours = [item for item in schedulers if getattr(item.optimizer, "param_groups", None) is groups]
-    return sorted(ours + scalers, key=_name)
+    return [item for item in gc.get_referrers(*classes) if issubclass(type(item), base)]
 
 
 def _calling_scaler() -> GradScaler | None:

@@ -1,13 +1,16 @@
 """Ranks that are done follow whatever the others' steps are made of; against one process."""
 
+import threading
+
 import pytest
 import torch
 
 from mpitrain.batch_norm import SyncBatchNorm
 from mpitrain.comm import threaded
 from mpitrain.comm.threaded import run
-from mpitrain.errors import UsageError
+from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.optim.optimizer import DistributedOptimizer
+from mpitrain.synchronizers.inner import scheduler_sync
 
 MODES = {
     "at_end": {"schedule": "at_end"},
@@ -214,3 +217,83 @@ def test_a_zero_grad_after_the_last_step_reaches_finished_ranks(by_model):
         return net[0].item()
 
     assert run(2, program) == [-4, -4]
+
+
+@pytest.fixture
+def heap(monkeypatch):
+    """Give each thread a heap of its own, in another order on rank 1."""
+    local = threading.local()
+
+    def fill(comm, *objects):
+        local.objects = objects[::-1] if comm.rank else objects
+
+    def search(base):
+        return [item for item in local.objects if isinstance(item, base)]
+
+    monkeypatch.setattr(scheduler_sync, "_search_heap", search)
+    return fill
+
+
+def one_weight(comm):
+    net = torch.nn.ParameterList([torch.zeros(1)])
+    return net[0], DistributedOptimizer(torch.optim.SGD(net.parameters(), 1.0), net, comm)
+
+
+def scales_after_join(heap, first_steps, other_is_used, factor=1.0):
+    """Let rank 1 make three steps; return the scales of their scaler and another on each rank."""
+
+    def program(comm):
+        weight, opt = one_weight(comm)
+        scaler, other = (torch.amp.GradScaler("cpu", x, growth_interval=1) for x in (4.0, 100.0))
+        heap(comm, scaler, other)
+        if other_is_used:
+            other.scale(weight)
+        with opt.join():
+            for step in range(3 if comm.rank else first_steps):
+                opt.zero_grad()
+                scaler.scale(weight * (1.0 if step else factor)).backward()
+                scaler.step(opt)
+                scaler.update()
+        return scaler.get_scale(), other.get_scale()
+
+    return run(2, program)
+
+
+@pytest.mark.filterwarnings("ignore:searching the program")
+@pytest.mark.filterwarnings("error::mpitrain.errors.ResultWarning")
+@pytest.mark.parametrize(
+    "first_steps, other_is_used, factor, scale",
+    [(1, False, 1.0, 32), (1, True, torch.inf, 8), (0, True, 1.0, 32)],
+    ids=["stepped", "only overflowed", "no batch"],
+)
+def test_only_the_optimizers_scaler_catches_up(heap, first_steps, other_is_used, factor, scale):
+    assert scales_after_join(heap, first_steps, other_is_used, factor) == [(scale, 100)] * 2
+
+
+@pytest.mark.filterwarnings("ignore:searching the program")
+def test_a_rank_without_a_batch_does_not_choose_between_unused_scalers(heap):
+    with pytest.warns(ResultWarning, match="cannot tell .*GradScaler.*register_state"):
+        assert scales_after_join(heap, 0, other_is_used=False) == [(4, 100), (32, 100)]
+
+
+@pytest.mark.filterwarnings("ignore:searching the program")
+@pytest.mark.parametrize("chained", [True, False])
+def test_schedulers_of_one_class_are_not_mixed_up_in_silence(heap, chained):
+    def program(comm):
+        weight, opt = one_weight(comm)
+        parts = [torch.optim.lr_scheduler.StepLR(opt, size) for size in (5, 7)]
+        owners = [torch.optim.lr_scheduler.ChainedScheduler(parts)] if chained else []
+        heap(comm, *parts, *owners)
+        with opt.join():
+            for _ in range(1 + comm.rank):
+                weight.backward()
+                opt.step()
+                for scheduler in owners or parts:
+                    scheduler.step()
+        return [(part.step_size, part.last_epoch) for part in parts]
+
+    if chained:
+        assert run(2, program) == [[(5, 2), (7, 2)]] * 2
+    else:
+        with pytest.warns(UserWarning, match="may mix up .*StepLR.*register_state"):
+            run(2, program)
