@@ -1,6 +1,7 @@
 """Aligns optimizer state and hyperparameters between ranks that step independently."""
 
 import contextlib
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -44,8 +45,10 @@ def average_optimizer_state(
 def _average_state(optimizer: Optimizer, comm: Comm, equalize: Equalize | None) -> int:
     params = parameters_of(optimizer)
     states = {i: state for i, param in enumerate(params) if (state := optimizer.state.get(param))}
+    own_sparse = _make_dense(states)
     states = {i: {key: shard_of(x) for key, x in state.items()} for i, state in states.items()}
-    layouts = comm.all_gather_object({i: _layout(state) for i, state in states.items()})
+    own_layouts = {i: _layout(state) for i, state in states.items()}
+    layouts, sparse = zip(*comm.all_gather_object((own_layouts, own_sparse)), strict=True)
     common = {i for i, own in layouts[0].items() if own and all(own == r.get(i) for r in layouts)}
     roots = {i: rank for rank in reversed(range(comm.size)) for i in layouts[rank].keys() - common}
     nbytes = 0
@@ -65,7 +68,21 @@ def _average_state(optimizer: Optimizer, comm: Comm, equalize: Equalize | None) 
             if equalize and equalize(key, [x for its, x in items if its == key]):
                 items = [(its, value) for its, value in items if its != key]
         nbytes += average_tensors([value for _, value in items], comm)
+    for (i, key), sparse_dim in ChainMap(*sparse).items():
+        state = optimizer.state[params[i]]
+        state[key] = state[key].to_sparse(sparse_dim)
     return nbytes
+
+
+def _make_dense(states: dict[int, dict[Any, Any]]) -> dict[tuple[int, Any], int]:
+    """Make sparse values dense, such as SGD's momentum of sparse gradients; return `sparse_dim`."""
+    sparse = {}
+    for i, state in states.items():
+        for key, value in state.items():
+            if isinstance(value, torch.Tensor) and value.is_sparse:
+                sparse[i, key] = value.sparse_dim()
+                state[key] = value.to_dense()
+    return sparse
 
 
 def _layout(state: dict[Any, Any]) -> list[tuple[str, str]]:

@@ -646,3 +646,19 @@ def test_adacomm_follows_the_square_root():
     period.end_round(Summary(loss=9.0))
     period.end_round(Summary(loss=3.0))
     assert period.every == -int(-10 * sqrt(3.0 / 9.0) // 1)
+
+
+def test_sparse_momentum_is_averaged_for_a_save_and_stays_sparse():
+    def program(comm):
+        net = torch.nn.ModuleList(torch.nn.Embedding(3, 1, sparse=True) for _ in range(2))
+        inner = torch.optim.SGD(net.parameters(), 0.1, momentum=0.5, nesterov=True)
+        opt = mt.DistributedOptimizer(inner, net, comm, synchronizer="local_sgd")
+        used = net[: 1 + comm.rank]  # rank 0 has no momentum of the second table
+        sum(table(torch.tensor([comm.rank])) for table in used).backward()
+        opt.step()
+        state = opt.full_state_dict()["state"]
+        momenta = [state[i]["momentum_buffer"] for i in range(2)]
+        assert all(momentum.is_sparse for momentum in momenta)
+        return [momentum.to_dense().flatten().tolist() for momentum in momenta]
+
+    assert run(2, program) == [[[0.5, 0.5, 0], [0, 1, 0]]] * 2
