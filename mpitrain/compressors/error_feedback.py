@@ -30,8 +30,10 @@ from mpitrain.utils.user_code import warn
 
 STEPS_KEY = ":turn"  # stored key of the step count; the colon sets it off from parameter names
 EARLY_CHECK_STEPS, CHECK_STEPS = 8, 64  # check the residual every 8 steps until 64, then every 64
-WARN_SCORE = 6  # consecutive checks score 3 if the residual exceeds the input, 1 if they are equal
+WARN_SCORE = 6  # consecutive checks in which the residual is the whole input
+WARN_GROWTH = 10  # of a residual, while it exceeds the input in every check
 WARN_RESETS = 20  # of in-place residuals; more than a GradScaler's first steps overflow
+RARE_RESET_STEPS = 100  # resets that are further apart, as a GradScaler's later ones, do no harm
 Kind = Any  # names a flat gradient buffer: (dtype, device, compressor or None), or "flags"
 Key = tuple[int, str]  # parameter index, name of the state
 ParamState = tuple[Tensor | None, dict[Key, Tensor], Tensor | None]  # residual, state, `_loaded`
@@ -79,7 +81,8 @@ class ErrorFeedback:
     """Wraps an exchange: adds the previous residual to its input, and stores the new residual."""
 
     def __init__(self) -> None:
-        self._scores: dict[Compressor, int] = {}
+        self._streaks: dict[Compressor, tuple[int, float]] = {}  # checks, and the first residual
+        self._warned = False
         self._unread: deque[tuple[int, Compressor, HostCopy]] = deque()  # step, and its two norms
 
     def run(
@@ -160,32 +163,40 @@ class ErrorFeedback:
         """Run `exchange`, and in some steps see whether the residual grows."""
         step = context.turn
         check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
-        check = check and not traits_of(compressor).bounded_residual
+        check &= context.rank == 0 and not (self._warned or traits_of(compressor).bounded_residual)
         norm = torch.linalg.vector_norm(values) if check else None
         yield from exchange(compressor, values, residual, segments, context)
         if norm is not None:
             self._check_earlier_steps(context)
-            norms = torch.stack([norm, torch.linalg.vector_norm(residual)])
+            norms = torch.stack([norm, torch.linalg.vector_norm(residual)]) / context.scale
             self._unread.append((step, compressor, HostCopy(norms)))
 
     def _check_earlier_steps(self, context: RankContext) -> None:
         """Reading the norms of the current step would make the host wait for a GPU."""
+        squares: dict[Compressor, Any] = {}  # of input and residual, summed over the buckets
         while self._unread and self._unread[0][0] != context.turn:
             _, compressor, norms = self._unread.popleft()
-            norm, residual_norm = norms.result().tolist()
-            self._check_growth(compressor, norm, residual_norm, context.rank)
+            squares[compressor] = squares.get(compressor, 0) + norms.result().double().square()
+        for compressor, sums in squares.items():
+            self._check_growth(compressor, *sums.sqrt().tolist())
 
-    def _check_growth(
-        self, compressor: Compressor, norm: float, residual: float, rank: int
-    ) -> None:
-        before = self._scores.get(compressor, 0)
-        score = before + (3 if residual > norm else 1) if residual >= norm > 0 else 0
-        self._scores[compressor] = score
-        if before < WARN_SCORE <= score and rank == 0:
+    def _check_growth(self, compressor: Compressor, norm: float, residual: float) -> None:
+        """Judge the consecutive checks in which the residual was at least as large as the input.
+
+        That alone is no divergence: a chunk's owner also keeps all ranks' error of the mean.
+        """
+        if not residual >= norm > 0:
+            self._streaks.pop(compressor, None)
+            return
+        count, first = self._streaks.get(compressor, (0, residual))
+        self._streaks[compressor] = count + 1, first
+        sends_nothing = residual == norm and count + 1 >= WARN_SCORE
+        if sends_nothing or residual > WARN_GROWTH * first:
+            self._warned = True
             warn(
-                f"compressor={compressor!r}: the error-feedback residual is {residual / norm:.3g} "
-                "times the input and grows without end; send more (levels, share, a lower "
-                "threshold), or use a compressor without error feedback",
+                "the compressor's error-feedback residual grows without end, from a norm of "
+                f"{first:.3g} to {residual:.3g}: send more (more bits or levels, a larger share, a "
+                "lower threshold), or use a compressor without error feedback, such as 'int8'",
                 ResultWarning,
                 stacklevel=2,
             )
@@ -226,7 +237,8 @@ class ResidualBuffer:
 
     @_released_keywords
     def __init__(self, selected: Callable[[Kind], bool]) -> None:
-        self.steps, self.in_place, self._resets = 0, False, 0
+        self.steps, self.in_place = 0, False
+        self._resets = self._reset_step = 0
         self.state = CompressorState()
         self._selected = selected
         self._layout: GradientLayout | None = None
@@ -328,11 +340,14 @@ class ResidualBuffer:
         self.state.restore({index: state for index, (_, state, _) in states.items()})
 
     def _count_reset(self) -> None:
+        if self.steps > self._reset_step + RARE_RESET_STEPS:
+            self._resets = 0
         self._resets += 1
+        self._reset_step = self.steps
         if self._resets == WARN_RESETS:
             warn(
                 f"gradients were discarded {WARN_RESETS} times, which under FSDP2 resets the error "
-                "feedback; if that is frequent, freeze the model for such passes, or use 'int8'",
+                "feedback: freeze the model for such passes, or use 'int8'",
                 stacklevel=2,
             )
 

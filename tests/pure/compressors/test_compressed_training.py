@@ -1,6 +1,7 @@
 """Training with each compressor, all ranks as threads, against twins in plain torch."""
 
 import warnings
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -8,6 +9,8 @@ from methods import batch, loss_of, network, saved, sgd, trained, values
 
 import mpitrain as mt
 from mpitrain.comm.threaded import run
+from mpitrain.compressors import RankContext, ResidualBuffer
+from mpitrain.compressors.error_feedback import ErrorFeedback, Spans
 from mpitrain.errors import UsageError
 from tests.pure.optim.test_methods import CODES, EXACT, averaged, ended
 
@@ -250,6 +253,31 @@ def test_a_residual_that_grows_without_end_is_noticed(code, grows):
         trained(2, 100, lambda params: torch.optim.SGD(params, lr=1e-3), compressor=code)
     said = [str(each.message) for each in said if "grows without end" in str(each.message)]
     assert len(said) == grows and all("send more" in each for each in said)
+
+
+@pytest.mark.parametrize("decay, diverges", [(0.5, False), (1.0, True)])
+def test_a_residual_above_the_input_gets_a_warning_only_if_it_grows(decay, diverges, recwarn):
+    def exchange(compressor, values, residual, segments, context):
+        residual.copy_(1.02 * values)
+        yield
+
+    feedback, residual = ErrorFeedback(), torch.zeros(4)
+    for step in range(192):
+        spans, context = Spans(residual, residual, decay), RankContext(0, 32, step)
+        list(feedback.run(exchange, mt.Int4(), torch.ones(4), spans, [], context))
+    assert sum("grows without end" in str(each.message) for each in recwarn) == diverges
+
+
+@pytest.mark.parametrize("interval, count", [(1, 1), (2000, 0)])
+def test_only_frequent_resets_of_the_residuals_get_a_warning(interval, count, recwarn):
+    buffer = ResidualBuffer(lambda kind: True)
+    buffer.in_place = True
+    layout = SimpleNamespace(flats={"kind": torch.ones(4)}, kinds=[], slots=[])
+    for _ in range(30):
+        buffer.steps += interval
+        buffer.begin(layout, adds=False)
+        buffer.discard()
+    assert sum("resets the error feedback" in str(each.message) for each in recwarn) == count
 
 
 @pytest.mark.long
