@@ -10,7 +10,7 @@ from torch import Tensor
 from mpitrain.data import checks
 from mpitrain.errors import ResultWarning
 from mpitrain.executors.engine.control import FINGERPRINTS
-from mpitrain.utils.gpu_streams import HostCopy
+from mpitrain.utils.gpu_streams import HostCopy, is_capturing
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import never_compile
 from mpitrain.utils.user_code import warn
@@ -79,7 +79,7 @@ class IdleOptimizerCheck:
     def __init__(self, params: Sequence[Tensor]) -> None:
         self._stepping = self._warned = False
         self._passes = 0
-        self._samples: list[Tensor] = []
+        self._samples: list[HostCopy] = []
         last = [param for param in params if param.requires_grad][-1:]
         self._handles = [param.register_post_accumulate_grad_hook(self._count) for param in last]
 
@@ -92,17 +92,20 @@ class IdleOptimizerCheck:
         self._passes += 1
         if self._stepping or self._warned or self._passes == 1 or self._passes.bit_count() != 1:
             return
-        self._samples.append(param.detach().norm())
-        if len(self._samples) <= CHANGES:
+        if param.is_cuda and is_capturing():  # the copy's event could not be queried
             return
-        if (torch.stack(self._samples).diff().abs() > 0).sum() >= CHANGES:
+        self._samples.append(HostCopy(param.detach().norm()))
+        arrived = self._samples if param.is_cpu else self._samples[:-1]  # do not wait for a GPU
+        if len(arrived) <= CHANGES:
+            return
+        norms = torch.stack([sample.result() for sample in arrived])
+        if (norms.diff().abs() > 0).sum() >= CHANGES:
             self._warned = True
             warn(
                 f"the model has been trained for {self._passes} backward passes, but the optimizer "
                 "of its compressor or synchronizer no longer steps, so local steps are not "
                 "averaged and residuals are not applied: close() the method on all ranks, and set "
-                "it up again with the new optimizer",
-                ResultWarning,
+                "it up again with the new optimizer"
             )
 
     def close(self) -> None:
