@@ -15,8 +15,8 @@ from mpitrain.horovod.overlap import Overlap, split_buckets
 from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
 from mpitrain.optim.double_reduction import DoubleReduction
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.torch_compat import never_compile
-from mpitrain.utils.user_code import warn
 
 FUSION_BYTES = 64 << 20  # bytes of gradients per all-reduce that is not overlapped
 
@@ -50,7 +50,7 @@ def DistributedOptimizer(
     except UsageError as error:
         if not is_initialized() or process_set.size() > 1:
             raise
-        warn(f"this fails on more than one rank: {error}")
+        get_logger(__name__).info("this fails on more than one rank: %s", error)
         compression = Compression.none  # a single rank sends nothing
     if op not in (mpi_ops.Average, mpi_ops.Sum, mpi_ops.Adasum):
         raise UsageError(f"op={op!r}: gradients are combined by Average, Sum or Adasum")

@@ -48,9 +48,10 @@ CAUSES = (
     "no_sync()"
 )
 UNREDUCED = (
-    "Its gradients are not averaged: give its optimizer to a DistributedOptimizer too. Under DDP "
-    "or FSDP2, it is outside the module or was unfrozen after the model was wrapped: add and "
-    "unfreeze it first. If each rank is to have its own, leave it out of this model and optimizer"
+    "Its gradients are not averaged. If the ranks should share it, give its optimizer to a "
+    "DistributedOptimizer too; under DDP or FSDP2, add it to the module and unfreeze it before you "
+    "wrap the module. If each rank should have its own, initialize it differently on each after "
+    "wrapping, or leave it out of the model and the optimizer that you pass to mpitrain"
 )
 _reduced: dict[int, set[int]] = {}  # the ids of the parameters of each open DriftCheck
 
@@ -285,13 +286,13 @@ class DriftCheck:
             return
         self.fired = True
         rank = next(rank for rank, name in enumerate(names) if name)
-        if self._comm.rank in (0, rank):
-            is_reduced = id(self._params[names[rank]]) in self._reduced
-            warn(
-                f"the ranks have different models: a weight of {names[rank]!r} differs between "
-                f"{self._noun} 0 and {self._noun} {rank}. {CAUSES if is_reduced else UNREDUCED}",
-                ResultWarning,
-            )
+        if self._comm.rank not in (0, rank):
+            return
+        fact = f"{names[rank]!r} differs between {self._noun} 0 and {self._noun} {rank}"
+        if id(self._params[names[rank]]) in self._reduced:
+            warn(f"the ranks have different models: a weight of {fact}. {CAUSES}", ResultWarning)
+        else:  # it may be meant to, like a head for each rank
+            warn(f"parameter {fact}. {UNREDUCED}")
 
 
 def _can_sum(param: torch.Tensor) -> bool:

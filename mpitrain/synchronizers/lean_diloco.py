@@ -104,5 +104,5 @@ class LeanDiLoCo:
         rounds = LocalRounds(tools, method)
         rounds.cheap_saves = LeanSaves(tools, method, knows_optimizer=bool(self.adjust_optimizer))
         if self.adjust_optimizer:
-            rounds.settings = InnerSettings(tools.optimizer, settings.convert, "LeanDiLoCo")
+            rounds.settings = InnerSettings(tools.optimizer, settings.convert)
         return rounds

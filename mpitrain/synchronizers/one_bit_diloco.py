@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar
 
-from mpitrain.comm.ranks import in_job
 from mpitrain.compressors import Int1
 from mpitrain.config import check_choice
 from mpitrain.synchronizers import checks
@@ -95,8 +94,8 @@ class OneBitDiLoCo:
         if self.adjust_optimizer:
             replicas = comm.node_count if self.between == "nodes" else comm.size
             conversion = partial(convert, replicas=replicas)
-            rounds.settings = InnerSettings(tools.optimizer, conversion, "OneBitDiLoCo")
-            if in_job()[0] == comm.rank == 0:
+            rounds.settings = InnerSettings(tools.optimizer, conversion)
+            if comm.rank == 0:
                 announce(tools.optimizer, replicas)
         return rounds
 

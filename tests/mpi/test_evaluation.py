@@ -191,10 +191,10 @@ def test_weights_written_in_the_block_count_as_written_after_synchronize(start, 
     assert run.train(range(5)).equal(expected.train(range(5)))
 
 
-@pytest.mark.parametrize(("interval", "count"), [(3, 1), (4, 0)])
+@pytest.mark.parametrize(("interval", "count"), [(3, 1), (4, 0), (5, 0)])
 def test_saves_that_keep_cutting_rounds_short_get_one_warning(start, interval, count):
     run = start(DILOCO)
-    with warnings_with("save every 4 steps", count):
+    with warnings_with("leave at least 4 steps", count):
         for _ in range(5):
             run.train(range(interval))
             run.method.full_state_dict()
@@ -545,6 +545,7 @@ def test_a_head_that_nothing_averages_is_noticed(comm, gloo, way, count):
     if "own" in way:
         nn.init.normal_(head.weight)  # its bias begins equal
     with warnings_with("Its gradients are not averaged", count):
+        warnings.simplefilter("error", mt.errors.ResultWarning)  # each rank may want its own
         for _ in range(10):
             head(body(torch.randn(8, 4))).square().mean().backward()
             for optimizer in optimizers:

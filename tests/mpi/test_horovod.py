@@ -214,13 +214,14 @@ def loss_of(model, step, rank):
     return (model(x) - x.sum(1, keepdim=True)).square().mean()
 
 
-def test_a_single_rank_trains_with_any_compression(rank):
+def test_a_single_rank_trains_with_any_compression(rank, caplog):
     alone, model = hvd.add_process_set([0]) if hvd.size() > 1 else hvd.global_process_set, net()
     if rank == 0:
-        with pytest.warns(UserWarning, match="more than one rank.*compression=None"):
+        with caplog.at_level("INFO", "mpitrain"):
             optimizer = hvd.DistributedOptimizer(
                 torch.optim.SGD(model.parameters()), compression=None, process_set=alone
             )
+        assert [x.levelname for x in caplog.records if "compression=None" in x.message] == ["INFO"]
         (before := loss_of(model, 0, 0)).backward()
         optimizer.step()
         assert loss_of(model, 0, 0) < before

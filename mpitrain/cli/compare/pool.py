@@ -7,7 +7,6 @@ import signal
 import sys
 import threading
 import time
-import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, wait
 from functools import partial
@@ -20,7 +19,6 @@ from mpitrain.cli.compare.train import Run
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.runtime.progress import CLEAR, duration
-from mpitrain.synchronizers.inner import inner_settings
 
 RunSpec = dict[str, Any]  # the settings of a run, as JSON values
 MIN_WORK = 10_000  # ranks x steps: less is finished before a worker process has started
@@ -149,8 +147,6 @@ def work_of(spec: RunSpec) -> int:
 
 def configure_process() -> None:
     torch.set_num_threads(1)  # the ranks are threads that share one core
-    warnings.filterwarnings("ignore", "a round of local steps takes")  # runs are not preempted
-    inner_settings.logger.setLevel("ERROR")  # or each run would repeat its note
 
 
 def init_worker() -> None:

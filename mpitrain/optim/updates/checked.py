@@ -112,7 +112,8 @@ class CheckedUpdate:
             when = f" from step {self._steps} on" if self._steps > 1 else ""
             warn(
                 f"{type(parts.inner).__name__} {reason}: schedule={self._schedule!r} falls back "
-                f"to 'wait_free'{when}, which updates all parameters in step()"
+                f"to 'wait_free'{when}, which updates all parameters in step() and holds the "
+                "whole optimizer state on each rank. Pass that schedule, or another optimizer"
             )
         parts.dissolve()
         self._active = Whole(parts.inner, parts.gradients)

@@ -38,8 +38,8 @@ class LossScale:
         scaler = self._schedulers.active_scaler()
         if self._schedulers.scaler is None and self._scaler() is None:
             warn(
-                "searching the call stack for the GradScaler is deprecated: pass scaler=scaler to "
-                "DistributedOptimizer",
+                "searching the call stack for the GradScaler is deprecated: pass scaler=scaler "
+                "together with the synchronizer",
                 MPITrainDeprecationWarning,
             )
         self._scaler = weakref.ref(scaler) if scaler is not None else self._scaler

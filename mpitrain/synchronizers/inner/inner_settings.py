@@ -8,12 +8,11 @@ so schedulers, logs and checkpoints see the program's own.
 from collections.abc import Callable
 from math import sqrt
 from typing import Any
-from weakref import WeakSet
 
 import torch
 from torch.optim import SGD, Adam, AdamW
 
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import check_not_zero, state_holders
 from mpitrain.utils.user_code import warn
@@ -26,7 +25,6 @@ MAX_REPLICAS = 8  # beyond this, a higher rate loses more by drift than it gains
 Muon = getattr(torch.optim, "Muon", ())  # since torch 2.9
 Group = dict[str, Any]
 logger = get_logger(__name__)
-_announced: WeakSet[Any] = WeakSet()  # optimizers
 
 
 def update_rule(optimizer: Any) -> str | None:
@@ -85,31 +83,20 @@ def converted_values(
 
 
 def announce(optimizer: Any, replicas: int) -> None:
-    """Log what `convert` changes, once for each optimizer."""
+    """Log what `convert` makes of the first parameter group."""
     for member in state_holders(optimizer):
-        if member in _announced:
-            continue
-        _announced.add(member)
-        factors = {"lr": 1.0, "weight_decay": 1.0}
-        values = convert(member, member.param_groups[0] | factors, replicas)
-        changes = [
-            f"{value:.3g} times its {key}" if key in factors else f"{key}={value}"
-            for key, value in values.items()
-        ]
-        logger.warning(
-            f"mpitrain: OneBitDiLoCo steps {type(member).__name__} with {', '.join(changes)}; "
-            "keep the settings that you tuned for dense training"
-        )
+        values = convert(member, member.param_groups[0], replicas)
+        logger.info("the synchronizer steps %s with %s", type(member).__name__, values)
 
 
 class InnerSettings:
-    """Applies convert(member, group) to `optimizer`, or to each of a list, until `restore`. Local.
+    """Applies convert(member, group) to `optimizer`, or to each of a list, until `restore`.
 
-    `method` is the synchronizer's name, for messages.
+    No method communicates.
     """
 
-    def __init__(self, optimizer: Any, convert: Callable[[Any, Group], Group], method: str) -> None:
-        self._members, self._convert, self._method = state_holders(optimizer), convert, method
+    def __init__(self, optimizer: Any, convert: Callable[[Any, Group], Group]) -> None:
+        self._members, self._convert = state_holders(optimizer), convert
         self._replaced: list[tuple[Group, str, Any, Any]] = []  # with the key, old and new value
 
     def begin(self, closure: Any) -> Any:
@@ -142,12 +129,11 @@ class InnerSettings:
                 group[key] = old
             elif after_update:  # a scheduler would have computed it from the converted value
                 raise UsageError(
-                    f"{key} was set during optimizer.step(), while {self._method} had converted "
+                    f"{key} was set during optimizer.step(), while the synchronizer had converted "
                     "it: set it between steps, and not in a step hook"
                 )
             else:
                 warn(
-                    f"{key} was set after a step had raised, while {self._method} had converted "
-                    f"it: if a scheduler built on that, set it again; your last value was {old}",
-                    ResultWarning,
+                    f"{key} was set after a step had raised, while the synchronizer had converted "
+                    f"it: if a scheduler built on that, set it again; your last value was {old}"
                 )

@@ -43,7 +43,7 @@ from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.user_code import warn
 
-SHORT_ROUNDS, SHORT_SHARE = 3, 0.1  # warn when so many rounds, and this share of all, end early
+SHORT_ROUNDS = 3  # warn when the rounds that end early outnumber the full ones by so many
 TIMING_ROUNDS = 3  # the first exchange includes setup, and the third round reports the second
 
 
@@ -364,17 +364,15 @@ class Averaging(LocalMethod):
             fragment.receive()
 
     def _check_short_rounds(self) -> None:
-        short, total = self._short_rounds, self._short_rounds + self._full_rounds
-        if self._warned or self._tools.comm.rank or short < max(SHORT_ROUNDS, SHORT_SHARE * total):
+        """Warn if most rounds end early. Saves that are a round apart never cause that."""
+        short, full = self._short_rounds, self._full_rounds
+        if self._warned or self._tools.comm.rank or short < full + SHORT_ROUNDS:
             return
-        self._warned, every = True, self._period.every
-        when = f"every {total // short * every} steps, or another multiple of every={every}"
-        if self._outer.finishes_with_mean and self._delay:  # a fragment is always in flight
-            when = "less often"
+        self._warned = True
         warn(
-            f"saves, snapshots or synchronize() have cut {short} of {total} rounds of local steps "
-            f"short, which changes what is trained: save {when}, and evaluate inside "
-            "averaged_model()"
+            f"saves, snapshots or synchronize() have cut {short} of {short + full} rounds of local "
+            f"steps short, which changes what is trained: leave at least {self._period.every} "
+            "steps between them, and evaluate inside averaged_model()"
         )
 
     def gather_state(self) -> None:

@@ -32,6 +32,7 @@ from mpitrain.synchronizers.local_steps.rank_status import (
     partly_finished,
 )
 from mpitrain.synchronizers.rounds import Rounds, Tools
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.user_code import warn
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ NOTICE_SECONDS = 120.0  # batch systems signal their time limit only a few minut
 LONG_ROUND = 0.1  # rounds longer than this fraction of the timeout extend it
 Closure = Callable[[], Any] | None
 Step = Callable[[Closure], Any]  # the step() of the wrapped optimizer
+logger = get_logger(__name__)
 
 
 class LocalMethod(ABC):
@@ -124,7 +126,7 @@ class LocalRounds(Rounds):
         )
         self._steps = self._steps_since_event = 0
         self._step_seconds, self._event_time = 0.0, time.perf_counter()
-        self._has_snapshot = self._joining = self._warned = False
+        self._has_snapshot = self._joining = False
         self.extended_timeout = contextlib.ExitStack()
         self.checksum, self.checksums_differ = 0, False  # sent with the status; see `DriftCheck`
         self._coverage = StateCoverage(None if self.replaces_step else tools.optimizer)
@@ -266,14 +268,8 @@ class LocalRounds(Rounds):
         seconds, comm = self._steps_since_event * self._step_seconds, self._tools.comm
         if seconds > LONG_ROUND * comm.timeout:  # a late rank is then not a failed rank
             self.extended_timeout.enter_context(comm.announce("a round of local steps"))
-        if seconds > NOTICE_SECONDS and comm.rank == 0 and not self._warned:
-            self._warned = True
-            warn(
-                f"a round of local steps takes {seconds:.0f} s, and a request to save and stop "
-                "takes effect only at its end: if the batch system gives less notice before its "
-                "time limit, take shorter rounds",
-                stacklevel=6,
-            )
+        if seconds > NOTICE_SECONDS:
+            logger.info("a round of local steps takes %.0f s; a stop waits for its end", seconds)
         self._steps_since_event, self._event_time = 0, time.perf_counter()
 
     def _finish(self, summary: Summary) -> None:
@@ -322,7 +318,7 @@ class UnsyncedWarning:
             f"or call {owner}.synchronize() on all ranks first"
         )
         # The compiler calls it while tracing; with fullgraph=True it would refuse a warning.
-        self._warn = torch.compiler.assume_constant_result(lambda: warn(text, ResultWarning))
+        self._warn = torch.compiler.assume_constant_result(lambda: warn(text))
         self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
     def evaluated(self, module: torch.nn.Module, args: object) -> None:

@@ -524,12 +524,12 @@ def test_who_waits_for_a_long_round_excuses_the_others():
     assert run(2, program) == [2, 2]
 
 
-def test_rounds_longer_than_a_batch_systems_notice_are_told_of(monkeypatch):
+@pytest.mark.filterwarnings("error")
+def test_rounds_longer_than_a_batch_systems_notice_are_logged(monkeypatch, caplog):
     monkeypatch.setattr("mpitrain.synchronizers.local_steps.local_base.NOTICE_SECONDS", 0.0)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", UserWarning)
-        trained(2, 9, synchronizer=mt.LocalSGD(every=4))
-    assert ["take shorter rounds" in str(one.message) for one in caught] == [True]
+    caplog.set_level("INFO", "mpitrain")
+    trained(2, 4, synchronizer=mt.LocalSGD(every=4))
+    assert "a stop waits for its end" in caplog.text
 
 
 # -- one model for evaluations and saves ---------------------------------------------------------

@@ -168,20 +168,23 @@ def test_parameters_that_share_memory_get_one_outer_step():
 def test_a_rate_that_is_set_after_a_failed_step_gets_a_warning():
     optimizer = sgd(network().parameters())
     conversion = partial(inner_settings.convert, replicas=2)
-    settings = inner_settings.InnerSettings(optimizer, conversion, "OneBitDiLoCo")
+    settings = inner_settings.InnerSettings(optimizer, conversion)
     settings.begin(None)
     optimizer.param_groups[0]["lr"] *= 0.5
     with pytest.warns(UserWarning, match="lr was set after a step had raised.*was 0.3"):
         settings.begin(None)
 
 
-def test_frequent_saves_with_overlap_get_a_warning():
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("interval, count", [(1, 1), (2, 0), (3, 0)])
+def test_only_saves_less_than_a_round_apart_get_a_warning(overlap, interval, count, recwarn):
     def save(step, net, opt):
-        if step % 2:
+        if (step + 1) % interval == 0:
             opt.synchronize()
 
-    with pytest.warns(UserWarning, match="save less often"):
-        trained(2, 6, between=save, synchronizer=mt.OneBitDiLoCo(2, overlap=True))
+    trained(2, 3 * interval, between=save, synchronizer=mt.OneBitDiLoCo(2, overlap=overlap))
+    said = [str(each.message) for each in recwarn if "have cut" in str(each.message)]
+    assert len(said) == count and all("leave at least 2 steps" in text for text in said)
 
 
 ADAM = {"lr": 0.01, "betas": (0.1, 0.999)}
@@ -214,16 +217,16 @@ def test_the_optimizer_steps_with_converted_settings(name, given, expected):
 @pytest.mark.parametrize(
     "nodes, between, factor", [((0, 0, 1), "nodes", 0.354), ((0,) * 9, "ranks", 0.707)]
 )
-def test_the_conversion_is_announced_once(nodes, between, factor, caplog):
+def test_the_conversion_is_logged_and_is_no_warning(nodes, between, factor, caplog):
     def program(comm):
         net, method = network(), mt.OneBitDiLoCo(between=between)
-        opt = mt.DistributedOptimizer(Adam(net[0].parameters()), net, comm, synchronizer=method)
-        opt.add_param_group({"params": net[2].parameters()})
+        mt.DistributedOptimizer(Adam(net.parameters(), 1.0), net, comm, synchronizer=method)
 
-    caplog.set_level(logging.WARNING, inner_settings.__name__)
+    caplog.set_level(logging.INFO, inner_settings.__name__)
     run(len(nodes), program, nodes=nodes)
-    (note,) = caplog.messages
-    assert f"Adam with {factor} times its lr, betas=(0.1, 0.999)" in note
+    (note,) = caplog.records
+    assert note.levelno == logging.INFO
+    assert note.args == ("Adam", {"lr": pytest.approx(factor, abs=1e-3), "betas": (0.1, 0.999)})
 
 
 def test_schedulers_closures_and_state_dicts_see_the_programs_settings():
