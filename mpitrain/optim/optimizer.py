@@ -497,25 +497,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Return a state dict that is equal on all ranks, which must all call it.
 
         Sharded state is gathered and per-rank state is averaged. It ends a round of local steps,
-        so take the model's state dict afterwards.
+        so take the model's state dict afterwards. If the wrapped optimizer itself divides its
+        state among the ranks, the result holds only this rank's part, as in torch.
         """
-        state = self._unchecked_state_dict()
-        self._check_replicated(refuse=False)
-        return state
-
-    def _check_replicated(self, refuse: bool) -> None:
-        """Report an optimizer of which one rank's state is not the whole. Collective."""
-        if self._coordinator is None or self.sharded or self._in_join or has_known_step(self.inner):
-            return
-        shapes_differ, values_differ = compare_state(self.inner, self.comm)
-        text = f"{type(self.inner).__name__} has different state on each rank; {SAVE_PER_RANK}"
-        if shapes_differ and refuse:
-            raise UsageError(text)
-        if shapes_differ or values_differ:
-            self._parts.strategy.checks.warn_once(text)
-
-    def _unchecked_state_dict(self) -> dict[str, Any]:
-        """Return `full_state_dict` for `Checkpoints`, which saves its `state` for each rank."""
         if self._coordinator is None:
             return self.state_dict()
         self._coordinator.strategy.average()
@@ -523,6 +507,17 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._coordinator.strategy.stateful:  # otherwise the result holds no buckets
             self._pin_buckets()
         return self._with_strategy(self._coordinator.update.full_state_dict())
+
+    def _check_replicated(self) -> None:
+        """Report an optimizer of which one rank's state is not the whole. Collective."""
+        if self.sharded or self._in_join or has_known_step(self.inner):
+            return
+        shapes_differ, values_differ = compare_state(self.inner, self.comm)
+        text = f"{type(self.inner).__name__} has different state on each rank; {SAVE_PER_RANK}"
+        if shapes_differ:
+            raise UsageError(text)
+        if values_differ:
+            self._parts.strategy.checks.warn_once(text)
 
     def stateful(self) -> Stateful:
         """Return an object for another library's checkpoints, to save beside the model.
@@ -535,8 +530,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._parts.strategy.check_round_ended("stateful()")
             self.synchronize(gradients=False)
             self._pin_buckets()
-            state = self._unchecked_state_dict()
-            self._check_replicated(refuse=True)
+            state = self.full_state_dict()
+            self._check_replicated()
             return {"state": (to_cpu(state), self.communication_plan())}
 
         def load_state_dict(saved: dict[str, Any]) -> None:

@@ -75,7 +75,7 @@ def get_state(item: Any) -> Any:
     """Return an object's state or a dict's copy. It is a collective for a DistributedOptimizer."""
     if hasattr(item, "full_state_dict"):
         settle(item)
-        return getattr(item, "_unchecked_state_dict", item.full_state_dict)()
+        return item.full_state_dict()
     if is_zero(item):
         return whole_state_dict(item)
     return item.state_dict() if hasattr(item, "state_dict") else dict(item)

@@ -73,10 +73,22 @@ def test_a_whole_state_that_each_rank_has_updated_in_part_warns(warned, divided)
         net, optimizer = start(comm, divided)
         optimizer.load_state_dict(whole[1].full_state_dict())
         train(net, optimizer)
-        optimizer.full_state_dict()
+        optimizer.stateful().state_dict()
 
     run(2, program)
     assert [REMEDY in text for text in warned] == [True] * divided
+
+
+def test_in_dense_training_one_rank_alone_can_take_the_full_state_dict():
+    def program(comm):
+        net, optimizer = start(comm, divided=False)
+        train(net, optimizer)
+        if comm.rank == 0:
+            assert optimizer.full_state_dict()["state"]
+        return train(net, optimizer)
+
+    first, second = run(2, program, seconds=5)
+    assert first.equal(second)
 
 
 @pytest.mark.parametrize("divided", [False, True])
