@@ -115,15 +115,16 @@ def own_stages(state: StateDict, names: Sequence[str], origin: Any) -> tuple[Sta
     if not state["names"] or isinstance(state["names"][-1], str):
         return state, ""
     *saved, (record,) = state["names"]
-    own, known = list(map(unwrapped_name, names)), set(map(unwrapped_name, saved))
+    ordered = list(map(unwrapped_name, names))
+    own, known = set(ordered), set(map(unwrapped_name, saved))
     read = [(kind, key) for kind, tensors in state["kept"].items() for key in tensors]
     owner = {key: unwrapped_name(split_key(key[1])[1]) for key in (*record["keys"], *read)}
     added = [key for key in read if owner[key] in own and owner[key] not in known]
-    if added or set(own) < known:
+    if added or own < known:
         keys = [key for key in record["keys"] if owner[key] not in known or owner[key] in own]
         rest = (x for each in record["entries"].get("per_shard", ()) for x in each["kept"].values())
         lost = added and any(tensors.keys() - {STEPS_KEY} for tensors in rest)
-        state = {**state, "names": [*own, (record | {"keys": keys + added},)]}
+        state = {**state, "names": [*ordered, (record | {"keys": keys + added},)]}
         return state, f"low-rank factors start anew: {OWN_KEY}" if lost else ""
     size, first = record["entries"].get("origin") or origin
     moved = size == origin[0] and first != origin[1]
