@@ -66,8 +66,6 @@ class AveragingScope:
 
     def synchronize(self) -> None:
         self.close()
-        # A validation's checkpoints are written by now. Later ones are of the final model.
-        self._method._strategy.model_average.forget_evaluation()
         self._method.synchronize()
         self._average(self._derived())
 

@@ -28,7 +28,6 @@ from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Coordinator, ModelTensors
 from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful
-from mpitrain.optim.method.save_checks import note_step
 from mpitrain.optim.options import check_options, warn_about_combination
 from mpitrain.runtime import steps
 from mpitrain.runtime.preemption import stop_flag
@@ -172,7 +171,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self._end_round()
             else:
                 self._saves = self._saves[1], self._saves[1]
-            note_step()
             parts.same_batches.step()
             gradients.changed()
             parts.changes.note()
@@ -276,7 +274,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         All ranks must enter it. With local steps the model holds the mean of the replicas, within
         a round for one copy in host memory and one dense all-reduce, or with `LeanDiLoCo` the
         bytes of a round. Afterwards each replica and the global random generators are restored,
-        and the round continues. A save inside stores the evaluated model.
+        and the round continues. A save inside stores the evaluated model; a save after the block
+        ends the round, which can change the weights.
         If ranks can be at different steps (ASP, Backup, `join`), it calls `synchronize` instead.
 
         Example:
@@ -503,7 +502,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._coordinator is None:
             return self.state_dict()
         self._coordinator.strategy.average()
-        self._coordinator.strategy.check_save()
         if self._coordinator.strategy.stateful:  # otherwise the result holds no buckets
             self._pin_buckets()
         return self._with_strategy(self._coordinator.update.full_state_dict())
@@ -522,12 +520,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def stateful(self) -> Stateful:
         """Return an object for another library's checkpoints, to save beside the model.
 
-        Call `synchronize` before each save. It resumes exactly, and loads on any number of ranks.
-        The state is stored as one value, which each rank copies to host memory.
+        A save ends a round of local steps, so call `synchronize` before anything copies the
+        weights. It resumes exactly, and loads on any number of ranks. The state is stored as one
+        value, which each rank copies to host memory.
         """
 
         def state_dict() -> dict[str, Any]:
-            self._parts.strategy.check_round_ended("stateful()")
+            self._parts.strategy.log_open_round("stateful()")
             self.synchronize(gradients=False)
             self._pin_buckets()
             state = self.full_state_dict()
@@ -608,7 +607,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if extra is not None:
             self.resume_plan(extra.get("plan", method.get("plan")))
             parts.strategy.state.load_state_dict(method)
-        elif parts.strategy.stateful and isinstance(next(keys, 0), str):  # torch's own are numbers
+        elif parts.strategy.needs_steps and isinstance(next(keys, 0), str):  # torch's own are numbers
             warn(
                 f"get_state_dict() drops the state of compressor and synchronizer: {USE_STATEFUL}",
                 ResultWarning,

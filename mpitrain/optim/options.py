@@ -136,8 +136,9 @@ def combination_warning(options: Options, optimizer: torch.optim.Optimizer) -> s
             continue
         if beta := max((pair[0] for pair in betas if isinstance(pair, tuple | list)), default=0):
             return (
-                f"compressor={codec!r} with an optimizer of betas[0]={float(beta):g}: momentum "
-                "counts twice; give the optimizer betas[0]=0.0, or the compressor momentum=0"
+                f"the compressor has momentum and the optimizer has betas[0]={float(beta):g}, so "
+                "momentum counts twice: give the optimizer betas[0]=0.0, or the compressor "
+                "momentum=0"
             )
     return ""
 

@@ -241,7 +241,7 @@ def test_another_mesh_gets_all_but_the_factors(comm, folder, entry):
     first = Run(entry, LOW_RANK, DILOCO, shards=1).train(4)
     dcp.save(first.parts(), checkpoint_id=folder)
     second = Run(entry, LOW_RANK, DILOCO)
-    with warned(comm, None if comm.size % 2 else "low-rank factors start anew"):
+    with warned(comm, None):
         dcp.load(second.parts(), checkpoint_id=folder)
     for kind in "outer momentum", "moves":
         assert first.stored(kind).any() and second.stored(kind).equal(first.stored(kind))
@@ -285,22 +285,12 @@ def test_a_checkpoint_of_f4c27bb_gives_its_momentum(comm, partial):
 
 
 @ALL_ENTRY_POINTS
-def test_a_save_within_a_round_is_reported_unless_synchronized(comm, entry):
-    run = Run(entry, None, DILOCO).train(1)
+def test_a_save_within_a_round_is_quiet_and_resumes_exactly(comm, folder, entry):
+    first, second = Run(entry, None, DILOCO).train(3), Run(entry, None, DILOCO)
     with warned(comm, None):
-        run.method.synchronize()
-        run.method.stateful().state_dict()
-    with warned(comm, "first call synchronize()"):
-        run.train(1).method.stateful().state_dict()
-
-
-@pytest.mark.parametrize("entry", [FSDP])
-def test_a_sharded_save_within_an_accumulation_is_reported(comm, entry):
-    run = Run(entry, "int8").train(1)
-    run.model.set_requires_gradient_sync(False)
-    run.model(torch.ones(4, 9)).sum().backward()
-    with warned(comm, "between backward() and optimizer.step()"):
-        run.method.stateful().state_dict()
+        dcp.save(dict(reversed(first.parts().items())), checkpoint_id=folder)  # the method first
+        dcp.load(second.parts(), checkpoint_id=folder)
+    assert second.train(3, 6).weights() == first.train(3, 6).weights()
 
 
 @ALL_ENTRY_POINTS
@@ -315,7 +305,7 @@ def test_a_run_gains_a_method_with_a_program_that_stays_the_same(comm, folder, e
     dcp.save(
         dense.parts() if entry == "optimizer" else {"model": dense}, checkpoint_id=folder / "a"
     )
-    with warned(comm, "if the method is new to this run"):
+    with warned(comm, "is new to this run"):
         gained = resume("a")
     assert all(slots["step"] == 4 for slots in gained.optimizer.state.values())
     with warned(comm, None):

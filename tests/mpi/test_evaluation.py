@@ -221,12 +221,13 @@ def test_a_teacher_is_averaged_and_a_constant_of_each_rank_is_not(start):
     assert run.model.own == dist.get_rank()
 
 
-def test_a_teacher_that_is_not_frozen_gets_a_warning():
+def test_a_teacher_that_is_not_frozen_is_logged(caplog):
     run = Run("optimizer", None, DILOCO, prepare=add_frozen)
     run.train(range(2))
     run.model.teacher.copy_(run.model[2].bias.detach()).requires_grad_()
-    with warnings_with("'teacher' differs between ranks", 1):
+    with caplog.at_level("INFO", "mpitrain"), warnings_with("'teacher'", 0):
         run.method.close()
+    assert "'teacher' differs between ranks" in caplog.text
 
 
 def test_a_replaced_optimizer_is_noticed_and_accumulation_is_not(start):
@@ -442,49 +443,14 @@ def test_weights_that_differ_by_design_cause_no_message(comm, gloo, kind, monkey
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("method, count", [(DILOCO, 1), (mt.LocalSGD(every=4), 0)])
-@pytest.mark.filterwarnings("ignore:saves, snapshots")
-def test_a_save_of_other_weights_than_were_evaluated_warns(start, method, count):
-    run = start(method)
-    with warnings_with("other weights", 0):
-        run.train(range(2))
+def test_a_save_after_an_evaluation_or_an_unused_backward_is_quiet(start):
+    run = start(DILOCO)
+    run.train(range(2))
+    with warnings_with("this save", 0):
         with run.method.averaged_model():
-            run.method.full_state_dict()
-        run.train(range(2))
-        run.method.synchronize()
-        with run.method.averaged_model():
-            evaluated = run.weights()
+            pass
         run.method.full_state_dict()
-        assert run.weights().equal(evaluated)
-    with warnings_with("other weights", count):
-        for _ in range(2):
-            run.train(range(2))
-            with run.method.averaged_model():
-                evaluated = run.weights()
-            run.method.synchronize()
-            run.method.full_state_dict()
-            assert run.weights().allclose(evaluated) != bool(count)
-
-
-@pytest.mark.parametrize("method", ["bsp", DILOCO])
-def test_only_a_save_that_loses_gradients_warns(start, method):
-    run, generator = start(method), start(method)
-    with warnings_with("between backward", 0):
-        run.train(range(1))  # its gradients stay
-        run.method.full_state_dict()
-        run.backward(1)
-        generator.train(range(1))  # as in a GAN, that backward was for another optimizer
-        run.method.full_state_dict()
-        run.backward(1)
-        run.optimizer.zero_grad(set_to_none=False)
-        run.method.full_state_dict()
-        run.backward(1, factor=torch.inf)  # a GradScaler skips this step
-        run.method.full_state_dict()
-    run.train(range(1))
-    with warnings_with("between backward", 1):
-        with (run.optimizer if run.forward is run.model else run.forward).no_sync():
-            run.backward(2)
-        run.method.full_state_dict()
+        run.backward(2)  # as for a saliency map
         run.method.full_state_dict()
 
 

@@ -157,8 +157,7 @@ def test_a_checkpoint_loads_in_another_layout_without_its_factors(build, shared_
     states = [run.method.full_state_dict()["kept"] for run in (saved, loaded)]
     for kind in "moves", "outer momentum":
         assert_equal(*(state[kind]["0.up.weight"].full_tensor() for state in states))
-    told = any("factors start anew" in str(x.message) for x in recwarn)
-    assert told == (dist.get_rank() % 4 == 0)
+    assert not any("factors start anew" in str(x.message) for x in recwarn)
 
 
 @pytest.fixture(scope="module")

@@ -34,7 +34,6 @@ def test_it_trains_resumes_and_exports(launch, case):
     assert "save() will refuse" not in errors
     if case.startswith("fno"):
         assert "keeps its own" not in errors
-        assert "leaves complex parameters dense" in errors
 
 
 @pytest.fixture(scope="module")

@@ -17,9 +17,11 @@ from accelerate.utils import save_fsdp_model, save_fsdp_optimizer
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.optim.hooks.registered import RegisteredMethod
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import members_of
 from mpitrain.utils.private_names import needs
 
+LOG = get_logger(__name__)
 _counts: WeakKeyDictionary[Accelerator, int] = WeakKeyDictionary()  # of sharded methods
 _hooked: WeakSet[Accelerator] = WeakSet()  # their hooks keep a CustomObjects alive
 
@@ -50,7 +52,7 @@ def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator
 
     def load(models: object, folder: str) -> None:
         if not any(Path(folder).glob(f"mpitrain_{number}_shard_*")):
-            return state._start_empty(f"{str(folder)!r} was saved without a method")
+            return _start_empty(state, folder)
         if not Path(folder, name).exists():
             raise Mismatch(
                 f"{str(folder)!r} has no {name}: it was saved with another dp_shard_size; load it "
@@ -63,8 +65,13 @@ def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator
 
 
 def _end_round(state: RegisteredMethod) -> None:
-    state._strategy.check_round_ended("save_state()", bool(state._stepped))
+    state._strategy.log_open_round("save_state()", bool(state._stepped))
     state.full_state_dict()
+
+
+def _start_empty(state: RegisteredMethod, folder: str) -> None:
+    LOG.info("%r was saved without a method, which therefore starts empty", str(folder))
+    state._start_empty()
 
 
 @needs("adding a method to a run", "accelerate.Accelerator()", "_custom_objects", default=[])
@@ -97,7 +104,7 @@ class CustomObjects:
             return  # another object is new, and Accelerate refuses that
         for index in reversed(methods):
             self._removed[index] = self._objects.pop(index)
-            methods[index]._start_empty(f"{str(folder)!r} was saved without a method")
+            _start_empty(methods[index], folder)
 
 
 def _save_again(accelerator: Accelerator, models: list[Any], optimizer: Any, folder: str) -> None:

@@ -29,10 +29,17 @@ from mpitrain.optim.method.strategy import Strategy
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import OptimizerList, has_known_step, state_holders
 from mpitrain.utils.subclasses import drop_caches, is_wrapper
 from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX, count_hooks
 from mpitrain.utils.user_code import warn
+
+LOG = get_logger(__name__)
+MIXES_REPLICAS = (
+    "which on a 2-D mesh mixes the replicas in local steps: use "
+    "fully_shard(module, mesh=mesh['shard']) and replicas=mesh.get_group('replicate')"
+)
 
 
 class FSDPState(RegisteredMethod):
@@ -240,15 +247,15 @@ def _check_local_step(optimizer: Any) -> None:
     """DTensor takes the replicas for equal, and may divide a matrix product between them."""
     for each in state_holders(optimizer):
         is_muon = isinstance(each, getattr(torch.optim, "Muon", ()))  # since torch 2.9
-        text = (
-            "on a 2-D mesh, an optimizer that multiplies matrices mixes the replicas in local "
-            f"steps, and {type(each).__name__} {'does' if is_muon else 'may do'} that: use "
-            "fully_shard(module, mesh=mesh['shard']) and replicas=mesh.get_group('replicate')"
-        )
-        if is_muon and isinstance(optimizer, OptimizerList):  # a single one was always accepted
-            raise UsageError(text)
-        if (is_muon or not has_known_step(each)) and dist.get_rank() == 0:
-            warn(text, ResultWarning)
+        name = type(each).__name__
+        if is_muon:
+            text = f"{name} multiplies matrices, {MIXES_REPLICAS}"
+            if isinstance(optimizer, OptimizerList):  # a single one was always accepted
+                raise UsageError(text)
+            if dist.get_rank() == 0:
+                warn(text, ResultWarning)
+        elif not has_known_step(each):
+            LOG.info("it is unknown whether %s multiplies matrices, %s", name, MIXES_REPLICAS)
 
 
 def _check_supported(compressor: Any, synchronizer: Any) -> None:

@@ -16,9 +16,10 @@ from mpitrain.optim.hooks.fsdp_mesh import ShardComm
 from mpitrain.optim.hooks.registered import Parameters
 from mpitrain.optim.method.residual_carryover import split_key
 from mpitrain.utils.dtensors import empty_like, is_dtensor, shard_of, shard_position, sharded_like
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.torch_compat import tree_map, unwrapped_name
-from mpitrain.utils.user_code import warn
 
+LOG = get_logger(__name__)
 StateDict = dict[str, Any]
 REPLICA = "replica weights"  # the kind under which those of `model_average` are stored
 OWN_KEY = "in a pipeline, give each pipeline rank's stateful() a key of its own"
@@ -83,13 +84,12 @@ def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDi
     own = {"kept": {}, "rounds": state["rounds"], "digests": {}}
     if len(per_shard) == size and per_shard[rank].get("layout", "") == _layout(params, size):
         own |= per_shard[rank]  # torch.distributed.checkpoint omits empty dicts
-    elif rank == 0 and (
-        weights or any(any(_entries(x.get("kept", {}), params)) for x in per_shard)
-    ):
-        warn(
-            f"the state was saved on {len(per_shard)} shards and loads on {size} others: low-rank "
-            "factors start anew, and a save inside averaged_model() continues from the evaluated "
-            "weights"
+    elif per_shard:
+        LOG.info(
+            "the state was saved on %d shards and loads on %d others: any low-rank factors start "
+            "anew, and a save inside averaged_model() continues from the evaluated weights",
+            len(per_shard),
+            size,
         )
     for kind in kept.keys() | own["kept"].keys() - {REPLICA}:
         kept.setdefault(kind, {}).update(own["kept"].get(kind, {}))

@@ -224,7 +224,7 @@ class ShardReducer:
     def _end(self) -> None:
         held_back = not all(unit.requires_all_reduce for unit in self._units)
         if self._missing or held_back:  # otherwise only the inputs have got gradients
-            self._strategy.checks.note_backward(held_back=held_back)
+            self._strategy.checks.note_backward()
         if not self._missing:  # the gradients accumulate
             self._in_backward = False
             return

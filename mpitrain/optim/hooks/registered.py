@@ -16,20 +16,15 @@ from types import SimpleNamespace
 from typing import Any, Protocol
 
 import torch
-from torch.optim.optimizer import (
-    Optimizer,
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from mpitrain import compressors, trace
 from mpitrain.comm import replicas
 from mpitrain.compressors.stats import Meter, Traffic
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.errors import MPITrainUserWarning, ResultWarning, UsageError
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.hooks.discarded_gradients import DiscardedGradients, all_cleared
 from mpitrain.optim.method.dcp_state import Stateful, pack
-from mpitrain.optim.method.save_checks import note_step
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import check_combination, resolve_method, warn_about_combination
@@ -164,8 +159,6 @@ class RegisteredMethod:
             _without_optimizer().add(self)
             if strategy.keeps_state and isinstance(strategy.transport, CompressedTransport):
                 self._discarded = DiscardedGradients(self._params, strategy.transport.residuals)
-        _note_all_steps()
-        strategy.checks.sees_steps = self._optimizer is not None  # the program may update by hand
         strategy.drift.add_outside(self._given_optimizer, model)
         strategy.watch_model(model, "state")
         for handle in handles:
@@ -275,7 +268,6 @@ class RegisteredMethod:
         if self._discarded is not None:
             self._discarded.before_step(optimizer)
         if self._release.alive:
-            self._strategy.checks.sees_steps = True
             is_ours = optimizer in members_of(self._given_optimizer)
             self._strategy.drift.sample(optimizer, others=is_ours)
             self._strategy.drift.expect_message(optimizer)
@@ -429,7 +421,6 @@ class RegisteredMethod:
             self._discarded.roll_back(for_save=True)
         with self._between_steps() as strategy:
             strategy.average()
-        strategy.check_save()
         return self._own_state()
 
     def _state_for_writers(self) -> dict[str, Any]:
@@ -445,11 +436,12 @@ class RegisteredMethod:
     def stateful(self) -> Stateful:
         """Return an object for another library's checkpoints, to save beside model and optimizer.
 
-        Call `synchronize` before each save. It resumes exactly, and loads on other ranks or meshes.
+        A save ends a round of local steps, so call `synchronize` before anything copies the
+        weights. It resumes exactly, and loads on other ranks or meshes.
         """
 
         def state_dict() -> dict[str, Any]:
-            self._strategy.check_round_ended("stateful()", bool(self._stepped))
+            self._strategy.log_open_round("stateful()", bool(self._stepped))
             template = self._strategy.state.saved_template
             return pack(self.full_state_dict(), template, origin=self._origin)
 
@@ -457,7 +449,13 @@ class RegisteredMethod:
             if state := self._read_entry(directory, key):
                 self.load_state_dict(state)
             else:
-                self._start_empty(f"{str(directory)!r} has no entry {key!r}")
+                self._start_empty()
+                self._strategy.checks.warn_once(
+                    f"{str(directory)!r} has no entry {key!r}, so any residuals and outer momentum "
+                    "start empty: unless the method is new to this run, give the key under which "
+                    "dcp.save got its stateful()",
+                    MPITrainUserWarning,
+                )
 
         return Stateful(state_dict, self.load_state_dict, load_entry)
 
@@ -467,13 +465,9 @@ class RegisteredMethod:
         template = self._strategy.state.template.items()
         return read_entry(directory, key, {("kept", *k): x for k, x in template if is_dtensor(x)})
 
-    def _start_empty(self, reason: str) -> None:
+    def _start_empty(self) -> None:
         self.load_state_dict({"names": [], "owner": None, "rounds": {}, "kept": {}})
         self._strategy.state.expected.clear()
-        self._strategy.checks.warn_once(
-            f"{reason}, so any residuals and outer momentum start empty. That is right if the "
-            "method is new to this run; later checkpoints will hold its state"
-        )
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict` or `full_state_dict`, on all ranks.
@@ -536,11 +530,6 @@ class RegisteredMethod:
                 "this state is closed, by close() or by a later registration for its parameters"
             )
         return self._strategy
-
-
-@cache
-def _note_all_steps() -> None:
-    register_optimizer_step_post_hook(torch_compat.disable_dynamo(note_step))
 
 
 @cache

@@ -14,12 +14,10 @@ import torch
 
 from mpitrain.gradients.bucket_assignment import prices
 from mpitrain.utils.protocols import Work
-from mpitrain.utils.user_code import warn
 
 BENCHMARK_STEP = 8  # the buckets are planned by then
 NBYTES = 1 << 20  # of the benchmark's message
 SHORT_NBYTES, SLOW_SECONDS = 32 << 10, 1e-3  # on so slow a link, long messages take seconds
-CERTAIN = 2  # every compressed message must take this many times as long as every dense one
 WARMUP_STEPS = 80  # bucket autotuning is over by then
 TRIALS, TRIAL_STEPS = 12, 4  # the first step of a trial is not timed
 MIN_SPEEDUP = 1.03  # less than this is noise
@@ -27,9 +25,9 @@ MIN_SPEEDUP = 1.03  # less than this is noise
 
 @dataclass
 class CompressionBenchmark:
-    """Times one message dense and compressed, and warns if the compressor `name` is slower.
+    """Times one message dense and compressed, and leaves the ratio in `gain`.
 
-    A released name: the library does not run it.
+    A released name: the library does not run it, and `name`, `remedy` and `warns` have no effect.
     """
 
     dense: Callable[[Any], Work]
@@ -45,25 +43,14 @@ class CompressionBenchmark:
         self.steps += 1
         if self.steps != BENCHMARK_STEP:
             return
-        times: list[torch.Tensor] = []  # of the slowest rank in each repetition
-
-        def agree(seconds: torch.Tensor) -> None:
-            self.all_reduce_max(seconds)
-            times.append(seconds)
-
         for nbytes in (SHORT_NBYTES, NBYTES):
             dense, compressed = (
-                prices.measured(start, agree, nbytes, (nbytes,), device=self.device)
+                prices.measured(start, self.all_reduce_max, nbytes, (nbytes,), device=self.device)
                 for start in (self.dense, self.compressed)
             )
             self.gain = dense(nbytes) / compressed(nbytes)
             if self.gain > 1 and dense(nbytes) > SLOW_SECONDS:  # a longer one would gain more
                 break
-        if warns and times[-1].min() > CERTAIN * times[-2].max():
-            warn(
-                f"compressor={self.name} does not pay here, because encoding gradients is slower "
-                f"than sending them; {self.remedy}"
-            )
 
 
 class CompressionTuner:

@@ -13,7 +13,6 @@ import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
-from weakref import WeakSet
 
 import numpy
 import torch
@@ -23,7 +22,7 @@ from torch.nn import Module
 from mpitrain.comm.metered import metered
 from mpitrain.comm.replicas import average_tensors, differing
 from mpitrain.compressors.stats import Meter
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import JobRounds, Rounds
@@ -31,13 +30,13 @@ from mpitrain.utils.digests import are_close, digest, holds_floats, sketch
 from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.gpu_threads import gpu_type
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import is_wrapper
 from mpitrain.utils.torch_compat import unwrapped_name
-from mpitrain.utils.user_code import warn
 
 Named = Mapping[str, Tensor]
-_instances: "WeakSet[ModelAverage]" = WeakSet()  # a model may have several optimizers
+LOG = get_logger(__name__)
 
 
 class ModelAverage:
@@ -65,7 +64,6 @@ class ModelAverage:
         self._model, self._trained, self._shardings = model, trained, shardings
         self._params = {name: p for name, p in {**others, **trained}.items() if holds_floats(p)}
         self._initial: dict[str, int] | None = None  # digests of `others` at the first local step
-        self._warned = False
         self._restore_generators: Callable[[], None] | None = None  # set within `temporarily`
         self._tensors: Named = {}  # those that hold the mean
         self._replica: dict[str, Tensor] = {}  # their own values, where these may be others
@@ -74,9 +72,6 @@ class ModelAverage:
         self._cost = 0.0, 0.0  # the exact mean's part of the meter's `other` and `other_off_node`
         self._exact_nbytes = 0  # of the tensors that took the exact mean
         self._sketches: Named = {}  # the same, of weights that a change of mode may round
-        self._evaluated: Named = {}  # sketches of the mean within a round, until the next step
-        self.left_evaluated = False  # the round has ended at other weights than these
-        _instances.add(self)
 
     @property
     def active(self) -> bool:
@@ -90,13 +85,9 @@ class ModelAverage:
     def before_step(self) -> None:
         if self.active:
             raise UsageError("optimizer.step() inside averaged_model(): end that block first")
-        self.forget_evaluation()
         if self._initial is None and self._rounds.local:
             others = self._params.keys() - self._trained.keys()
             self._initial = {name: digest(self._params[name]) for name in others}
-
-    def forget_evaluation(self) -> None:
-        self._evaluated, self.left_evaluated = {}, False
 
     @contextmanager
     def temporarily(self, within_step: bool = False) -> Iterator[None]:
@@ -120,7 +111,6 @@ class ModelAverage:
                     trained = self._tensors.keys() & self._trained.keys()
                     changed = trained.difference(self._unchanged(self._trained))
                     if self._on_any_rank(bool(changed)):
-                        self.forget_evaluation()
                         self.synchronize()  # or the program's change would count as a local update
                     at_exit.close()
 
@@ -142,11 +132,6 @@ class ModelAverage:
             self._rounds.finish()
             if self._rounds.local and self._rounds.level:
                 self._average(self._to_average({}), self._comm)
-            evaluated, self._evaluated = self._evaluated, {}
-            self.left_evaluated |= not all(
-                are_close(old, sketch(self._params[name].detach().flatten()), _rounding(old))
-                for name, old in evaluated.items()
-            )
 
     def average(self, stand_ins: Named) -> int:
         """Average the weights that differ; return their bytes for the caller to count. Collective.
@@ -214,7 +199,6 @@ class ModelAverage:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Replace the mean that was saved with `state`. Other weights are the program's choice."""
-        self.forget_evaluation()
         if self._restore_generators is not None:  # keep what a load inside the block restores
             self._tensors, self._restore_generators = {}, lambda: None
         named = {**self._params, **self._named_buffers()}
@@ -247,9 +231,6 @@ class ModelAverage:
                 self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
         self._tensors = tensors
-        moving = () if self._rounds.level or self._comm.rank else trainable.keys() & self._params
-        self._evaluated = {name: sketch(trainable[name].detach().flatten()) for name in moving}
-        self.left_evaluated = False
         frozen = apart.keys() - trainable.keys()
         rounded = [n for n, x in tensors.items() if id(x) in merged or merged and n in frozen]
         self._sketches = {name: sketch(tensors[name].detach().flatten()) for name in rounded}
@@ -311,16 +292,16 @@ class ModelAverage:
         digests = {name: digest(param) for name, param in self._params.items()}
         names = differing(digests, self._comm)
         per_rank = differing(self._initial or digests, self._comm) if names else []
-        trained_by_any = {id(x) for each in _instances for x in each._trained.values()}
         apart = {}
         for name in names:
             param = self._params[name]
             if name in self._trained or not (name in per_rank or param.requires_grad):
                 apart[name] = param
-            elif name not in per_rank and param.grad is None and id(param) not in trained_by_any:
-                self._warn(
-                    f"parameter {name!r} differs between ranks, and this optimizer does not train "
-                    "it: if it is a moving average, set requires_grad=False to have it averaged"
+            elif name not in per_rank:
+                LOG.info(
+                    "parameter %r differs between ranks, and this optimizer does not train it: "
+                    "if it is a moving average, set requires_grad=False to have it averaged",
+                    name,
                 )
         return apart
 
@@ -343,16 +324,6 @@ class ModelAverage:
 
     def _named_buffers(self) -> Named:
         return {f"buffer {index}": buffer for index, buffer in enumerate(self._buffers.tensors())}
-
-    def _warn(self, text: str) -> None:
-        if self._comm.rank == 0 and not self._warned:
-            self._warned = True
-            warn(text, ResultWarning)
-
-
-def _rounding(tensor: Tensor) -> float:
-    """Return by how much, relative to their size, two ways to compute the mean may differ."""
-    return max(1e-5, 4 * torch.finfo(tensor.dtype).eps)
 
 
 def _set_modes(modes: list[tuple[Module, bool]]) -> None:

@@ -37,7 +37,7 @@ from mpitrain.optim.method.compression_tuner import CompressionTuner
 from mpitrain.optim.method.method_state import CODEC, MethodState, renamed
 from mpitrain.optim.method.model_average import ModelAverage, Named
 from mpitrain.optim.method.residual_carryover import ResidualCarryover
-from mpitrain.optim.method.save_checks import NOT_EVALUATED, WITHIN_ROUND, SaveChecks
+from mpitrain.optim.method.save_checks import SaveChecks
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.step_checks import IdleOptimizerCheck
 from mpitrain.runtime.exit_hooks import on_shutdown
@@ -55,11 +55,12 @@ from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import sharding_ids
 from mpitrain.utils.flatten import FUSED_BYTES
 from mpitrain.utils.gpu_streams import SharedStreams, is_capturing
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import check_not_zero
 from mpitrain.utils.protocols import Channel, Comm
 from mpitrain.utils.torch_compat import never_compile
-from mpitrain.utils.user_code import warn
 
+LOG = get_logger(__name__)
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
 
 
@@ -171,8 +172,8 @@ class Strategy:
         self.checks = SaveChecks(reduced, self.drift.note_initial)
         self.checks.warns = comm.rank == 0
         self._cleanup.callback(self.checks.close)
-        needs_steps = self.keeps_state or self._options["synchronizer"] is not None
-        self._idle = IdleOptimizerCheck(params if needs_steps and comm.size > 1 else ())
+        self.needs_steps = self.keeps_state or self._options["synchronizer"] is not None
+        self._idle = IdleOptimizerCheck(params if self.needs_steps and comm.size > 1 else ())
         self._cleanup.callback(self._idle.close)
         # With a deferred update the gradients are still in flight at the step.
         self.sees_discards = self.keeps_state and self._options["schedule"] not in DEFERRED
@@ -184,19 +185,16 @@ class Strategy:
         self.needs_scale = feedback or any(each.needs_loss_scale for each in traits)
         self.keeps_state = feedback or any(each.state_names for each in traits)
         self._sync.may_scale |= self.needs_scale
-        compressor, comm = self._options["compressor"], self._comm
         nbytes = sum(x.nbytes for x in self._params if x.is_complex() and x.requires_grad)
-        if compressor and comm.rank == 0 and comm.size > 1 and 2 * nbytes > self._nbytes:
-            warn(
-                f"compressor={compressor!r} leaves complex parameters dense, and they are "
-                f"{nbytes / self._nbytes:.0%} of this model's bytes: to send less, take local steps"
-            )
+        if self._options["compressor"] and nbytes:
+            share = 100 * nbytes / self._nbytes
+            LOG.info("complex parameters are not compressed: %.0f %% of the model's bytes", share)
         self._tuner: CompressionTuner | None = None
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
         if self.codecs and not self.between_nodes:
             self.layout = {"codes": self.codecs, "apart": True, "part": inf}
             codec = dominant_compressor(self.codecs, self._params)
-            if isinstance(codec, Auto) and comm.control.timed:
+            if isinstance(codec, Auto) and self._comm.control.timed:
                 self._tuner = CompressionTuner(codec.use, self._max, self.over_nccl)
 
     def _combine(self, model: torch.nn.Module, dense: BSP) -> None:
@@ -533,17 +531,14 @@ class Strategy:
         elif averages_optimizer:
             average_optimizer_state(self._optimizer, self.metered_comm)
 
-    def check_round_ended(self, caller: str, within_step: bool = False) -> None:
-        """Call it before another library's save, which may have read the weights already."""
+    def log_open_round(self, caller: str, within_step: bool = False) -> None:
+        """Call it before another library's save. Whether that has copied weights is unknown."""
         if not self.level or within_step and self.rounds.local and not self.model_average.active:
-            self.checks.warn_once(WITHIN_ROUND.format(caller))
-
-    def check_save(self) -> None:
-        """Call it after the `average` of a save."""
-        self.checks.check_gradients()
-        if self.model_average.left_evaluated and not self.model_average.active:
-            self.checks.warn_once(NOT_EVALUATED)
-        self.model_average.forget_evaluation()
+            LOG.info(
+                "%s ends a round of local steps, which changes the weights: if the checkpoint has "
+                "copies that were taken before, first call synchronize() on all ranks",
+                caller,
+            )
 
     def continue_from(self, old: "Strategy") -> None:
         """Take over the state of a drained Strategy with other parameters and the same meter."""

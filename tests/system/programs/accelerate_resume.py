@@ -40,14 +40,9 @@ def check_exact_resume(make_accelerator, folder):
     for name, synchronizer in ("top-k", None), ("diloco", mt.DiLoCo(every=3)):
         with alarms() as texts:
             whole = run(make_accelerator(), synchronizer, folder / name, resume=False)
-        expect(texts, "save_state() has ended a round" if synchronizer else None)
+        assert not texts, texts
         resumed = run(make_accelerator(), synchronizer, folder / name, resume=True)
         torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
-
-
-def expect(texts, phrase):
-    count = int(phrase is not None and torch.distributed.get_rank() == 0)
-    assert len(texts) == count and all(phrase in text for text in texts), texts
 
 
 def check_gained_method(make_accelerator, folder):
@@ -81,4 +76,4 @@ def check_gained_method(make_accelerator, folder):
     start(0, 3, has_method=False)
     with alarms() as texts:
         torch.testing.assert_close(start(3, 8), start(6, 8), rtol=0, atol=0)
-    expect(texts, "was saved without a method")
+    assert not texts, texts

@@ -12,7 +12,6 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import mpitrain as mt
-from mpitrain.optim.method.save_checks import NOT_EVALUATED
 
 
 class Model(torch.nn.Module):
@@ -61,7 +60,7 @@ class Program:
         self.parts.update(data=self.sampler, state=state)
         self.checkpoints, self.best = mt.Checkpoints(directory), mt.Checkpoints(directory / "best")
         self.step = self.checkpoints.load(**self.parts)
-        self.evaluated, self.evaluated_at = [], None
+        self.evaluated = []
 
     @property
     def ended(self):
@@ -106,12 +105,9 @@ class Program:
                 self.save()
 
     def save(self):
-        """The warning is right only if this step's evaluation has seen other weights."""
         with alarms() as texts:
             self.checkpoints.save(self.step, **self.parts)
-        evaluated = self.evaluated[-1] if self.evaluated_at == self.step else flat(self.model)
-        moved = not torch.allclose(evaluated, flat(self.model), rtol=0, atol=1e-7)
-        check(f"no false alarm, but {texts}", not texts or moved and texts == [NOT_EVALUATED])
+        check(f"no false alarm, but {texts}", not texts)
 
     @torch.no_grad()
     def evaluate(self):
@@ -120,7 +116,6 @@ class Program:
         loss = self.comm.all_reduce(sum(losses), "mean").item()
         self.model.train()
         self.evaluated.append(flat(self.model))
-        self.evaluated_at = self.step
         self.progress["waited"] += 1
         if self.draw.scheduler == "plateau":
             self.scheduler.step(loss)

@@ -300,7 +300,6 @@ if __name__ == "__main__":
     os.chdir(sys.argv[1])
     warnings.simplefilter("ignore")
     warnings.simplefilter("error", mt.errors.ResultWarning)
-    warnings.filterwarnings("ignore", ".*multiplies matrices")  # torchao's optimizers do not
     torch.compiler.set_stance("force_eager")  # torchao would compile its step
     comm = mt.init()
     dist.init_process_group()
