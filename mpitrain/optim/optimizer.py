@@ -537,6 +537,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             state, plan = saved["state"]
             self.load_state_dict(state)
             self.resume_plan(plan)
+            self._parts.strategy.state.expect_nothing()  # also if the saved run was dense
 
         def load_entry(directory: Any, key: str) -> None:
             from mpitrain.optim.method.dcp_reader import read_entry  # DCP is slow to import

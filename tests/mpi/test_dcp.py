@@ -305,7 +305,7 @@ def test_a_run_gains_a_method_with_a_program_that_stays_the_same(comm, folder, e
     dcp.save(
         dense.parts() if entry == "optimizer" else {"model": dense}, checkpoint_id=folder / "a"
     )
-    with warned(comm, "is new to this run"):
+    with warned(comm, None if entry == "optimizer" else "is new to this run"):
         gained = resume("a")
     assert all(slots["step"] == 4 for slots in gained.optimizer.state.values())
     with warned(comm, None):

@@ -484,6 +484,21 @@ def test_outer_momentum_that_was_not_loaded_warns(start, method):
 
 
 @pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("kind", ["optimizer", "ddp"])
+@pytest.mark.parametrize("method", ["one_bit_diloco", "lean_diloco"])
+def test_a_dense_warm_up_before_diloco_is_quiet(gloo, kind, method):
+    run = Run("plain", gloo)
+    run.train(range(2))
+    if kind == "ddp":
+        state = mt.register_synchronizer(run.forward, run.optimizer, method)
+    else:
+        run.forward = run.model
+        run.optimizer = state = mt.DistributedOptimizer(run.optimizer, run.model, synchronizer=method)
+    with closing(state), warnings_with("outer momentum", 0):
+        run.train(range(2))
+
+
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
     "way, count",
     [

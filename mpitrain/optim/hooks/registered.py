@@ -467,7 +467,6 @@ class RegisteredMethod:
 
     def _start_empty(self) -> None:
         self.load_state_dict({"names": [], "owner": None, "rounds": {}, "kept": {}})
-        self._strategy.state.expected.clear()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict` or `full_state_dict`, on all ranks.

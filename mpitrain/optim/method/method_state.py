@@ -15,7 +15,7 @@ from torch import Tensor
 
 from mpitrain import compressors
 from mpitrain.compressors.error_feedback import STEPS_KEY
-from mpitrain.errors import ResultWarning
+from mpitrain.errors import MPITrainUserWarning, ResultWarning
 from mpitrain.optim.method.dcp_state import (
     USE_STATEFUL,
     Template,
@@ -42,12 +42,14 @@ from mpitrain.synchronizers.rounds import NamedState, Rounds
 from mpitrain.synchronizers.transports.bsp import BSP
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import is_dtensor, shard_of
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import state_holders
 from mpitrain.utils.pieces import StoredTensor, TensorPiece
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
 
+LOG = get_logger(__name__)
 CARRIED = ("gradients", "moves")  # the kinds of residuals that any other method can apply
 CODEC = "codec residuals"  # those of a synchronizer's own codec, in units of its own
 RESIDUALS = (*CARRIED, CODEC)  # the kinds of state that differ between ranks
@@ -70,7 +72,7 @@ class MethodState:
         self.division: NodeDivision | None = None  # of the outer momentum and the residuals
         # The state that a resumed run should load before its first step.
         self.expected = {outer_momentum.KIND}.intersection(self._traits.state_kinds)
-        self._is_new = True  # until a load or a step
+        self._is_new = True  # until a load or a step, or if the optimizer was trained before
 
     def register(self, kind: str, part: NamedState) -> None:
         part.load_state_dict(self._names, self._loaded.get(kind, {}))
@@ -87,8 +89,16 @@ class MethodState:
     ) -> None:
         self._optimizer, self._rounds, self._transport = optimizer, rounds, transport
         self._codecs, self._model_average = codecs, model_average
+        if self.template and _is_trained(optimizer):  # as after a dense warm-up
+            LOG.info("the optimizer was trained before, and its new method starts with empty state")
+            self.expect_nothing()
         if not isinstance(rounds, LocalRounds):  # a single replica, or a shared run
             self.expected.clear()
+
+    def expect_nothing(self) -> None:
+        """Call it once the method has got all that a checkpoint has for it."""
+        self.expected.clear()
+        self._is_new = False
 
     def set_template(self, params: Sequence[Tensor], compressor: Any) -> None:
         """List the state with a value per weight, regardless of the step and the rank count."""
@@ -165,18 +175,18 @@ class MethodState:
     def _divided_kinds(self) -> set[str]:
         return {kind for kind, part in self.parts if isinstance(part, DividedState)}
 
-    def check_loaded(self, warn_once: Callable[[str], None]) -> None:
-        """Call it before each step. Local."""
+    def check_loaded(self, warn_once: Callable[[str, type[Warning]], None]) -> None:
+        """Call it before each step. Only a load can have trained the optimizer before the first."""
         self._is_new = False
         if not self.expected:
             return
         missing, self.expected = " and ".join(sorted(self.expected)), set()
-        slots = (x for each in state_holders(self._optimizer) for x in each.state.values())
-        if any(map(_has_trained, slots)):
+        if _is_trained(self._optimizer):
             warn_once(
-                f"the method starts with empty {missing}, although the optimizer has state "
-                "from earlier steps. That is right if the method is new to this run; otherwise "
-                "pass it to mt.Checkpoints, or save and load the result of its stateful()"
+                "the optimizer's state was loaded, but not the method's, which starts with empty "
+                f"{missing}: pass the method to mt.Checkpoints, or save and load the result of its "
+                "stateful(). If it is new to this run, load the optimizer before you add it",
+                MPITrainUserWarning,
             )
 
     def residual_norm(self) -> float:
@@ -231,12 +241,7 @@ class MethodState:
         if isinstance(self._transport, CompressedTransport):
             self._transport.clear_rounding_errors()
         used, unused = split_state(self._read(saved.get("kept", {})), self._names, self._uses)
-        rounds = saved.get("rounds", {})
-        too_early = rounds.get("steps") and not rounds.get("way", {}).get("rounds")
-        self._is_new = False
-        self.expected.discard("residuals")
-        if too_early or used.get(outer_momentum.KIND):
-            self.expected.clear()
+        self.expect_nothing()
         registered = "gradients", CODEC, outer_momentum.KIND, *self._divided_kinds  # from the start
         self._loaded = {kind: tensors for kind, tensors in used.items() if kind not in registered}
         for kind, state in self.parts:
@@ -347,7 +352,6 @@ class MethodState:
                 used = any(self._uses(kind, "", index) for index in self._codecs)
                 counts, what = used and tensors.get(STEPS_KEY), "residuals"
             if counts and not tensors.keys() - {STEPS_KEY}:
-                self.expected.discard(kind)
                 warn(
                     f"the loaded state counts finished rounds but has no {what}, so zeros are "
                     f"used. That is right only after a change of method; {USE_STATEFUL}, whose "
@@ -375,6 +379,11 @@ class MethodState:
         return codec is not None and (
             note in compressors.traits_of(codec).state_names if note else codec.feedback
         )
+
+
+def _is_trained(optimizer: Any) -> bool:
+    holders = () if optimizer is None else state_holders(optimizer)
+    return any(_has_trained(slots) for each in holders for slots in each.state.values())
 
 
 def _has_trained(slots: Any) -> bool:

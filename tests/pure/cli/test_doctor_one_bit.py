@@ -61,6 +61,6 @@ def test_one_wrong_sign_on_one_rank_fails(monkeypatch, tmp_path):
 
 def test_a_resume_without_the_methods_state_fails(monkeypatch, tmp_path):
     monkeypatch.setattr(mt.DistributedOptimizer, "load_communication_state", lambda *_: [])
-    with pytest.warns(ResultWarning, match="empty outer momentum"):
+    with pytest.warns(UserWarning, match="empty outer momentum"):
         result = check(monkeypatch, tmp_path, (0, 0, 0))
     assert result.startswith("FAIL wrong resume")
