@@ -605,10 +605,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
             )
         parts.update.load_state_dict(plain)
         keys = (key for group in plain.get("param_groups", ()) for key in group["params"])
+        has_named_keys = isinstance(next(keys, 0), str)  # torch's own are numbers
         if extra is not None:
             self.resume_plan(extra.get("plan", method.get("plan")))
             parts.strategy.state.load_state_dict(method)
-        elif parts.strategy.needs_steps and isinstance(next(keys, 0), str):  # torch's own are numbers
+        elif parts.strategy.needs_steps and has_named_keys:
             warn(
                 f"get_state_dict() drops the state of compressor and synchronizer: {USE_STATEFUL}",
                 ResultWarning,

@@ -165,13 +165,24 @@ def test_a_save_that_mixes_the_ranks_is_reported(comm, folder, entry, method, st
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("method, lost", [(["top_k"], "residuals"), ([None, DILOCO], "outer")])
-def test_a_state_without_its_tensors_is_reported(comm, folder, method, lost):
-    dcp.save(Run("ddp", *method).train(2).method.full_state_dict(), checkpoint_id=folder)
-    new = Run("ddp", *method).method
-    dcp.load(state := new.full_state_dict(), checkpoint_id=folder)
-    with warned(comm, f"counts finished rounds but has no {lost}"):
-        new.load_state_dict(state)
+@ALL_ENTRY_POINTS
+@pytest.mark.parametrize(
+    "method, lost", [(["top_k", mt.LocalSGD(every=2)], "residuals"), ([None, DILOCO], "outer")]
+)
+def test_every_rank_reports_a_state_without_its_tensors(comm, folder, entry, method, lost):
+    first, second = (Run(entry, *method, shards=1) for _ in range(2))
+    dcp.save(first.train(2).method.full_state_dict(), checkpoint_id=folder)
+    dcp.load(state := second.method.full_state_dict(), checkpoint_id=folder)
+    with pytest.warns(mt.errors.ResultWarning, match=f"finished rounds but has no {lost}"):
+        second.method.load_state_dict(state)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_method_that_keeps_more_than_the_saved_one_loses_nothing(comm):
+    state = Run("ddp", "int8", mt.LocalSGD(every=2)).train(2).method.full_state_dict()
+    run = Run("ddp", "top_k", DILOCO)
+    with warned(comm, None):
+        run.method.load_state_dict(state)
 
 
 def test_a_method_rolls_back_to_a_state_with_fewer_tensors(folder):

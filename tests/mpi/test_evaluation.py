@@ -493,7 +493,8 @@ def test_a_dense_warm_up_before_diloco_is_quiet(gloo, kind, method):
         state = mt.register_synchronizer(run.forward, run.optimizer, method)
     else:
         run.forward = run.model
-        run.optimizer = state = mt.DistributedOptimizer(run.optimizer, run.model, synchronizer=method)
+        state = mt.DistributedOptimizer(run.optimizer, run.model, synchronizer=method)
+        run.optimizer = state
     with closing(state), warnings_with("outer momentum", 0):
         run.train(range(2))
 

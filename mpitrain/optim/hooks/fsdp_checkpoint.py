@@ -14,6 +14,7 @@ from torch import Tensor
 from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.optim.hooks.fsdp_mesh import ShardComm
 from mpitrain.optim.hooks.registered import Parameters
+from mpitrain.optim.method.dcp_state import incomplete_mark
 from mpitrain.optim.method.residual_carryover import split_key
 from mpitrain.utils.dtensors import empty_like, is_dtensor, shard_of, shard_position, sharded_like
 from mpitrain.utils.log import get_logger
@@ -51,7 +52,7 @@ def join(state: StateDict, params: Parameters, shard_comm: ShardComm) -> StateDi
                 shard = shard.clone()
             kept.setdefault(kind, {})[key] = sharded_like(param, shard)
     digests = {name: each["replaces"] for name, each in replica.items()}
-    rest = {"kept": own, "rounds": state["rounds"], "digests": digests}
+    rest = {"kept": own, "rounds": state["rounds"], "digests": digests, **incomplete_mark(state)}
     if layout := _layout(params, shard_comm.size):
         rest["layout"] = layout
     on_cpu = tree_map(lambda x: x.to("cpu", copy=True) if torch.is_tensor(x) else x, rest)
@@ -60,7 +61,8 @@ def join(state: StateDict, params: Parameters, shard_comm: ShardComm) -> StateDi
         counters = {key: x for key, x in tensors.items() if split_key(key)[1] not in params}
         kept.setdefault(kind, {}).update(counters)
     common = {"names": state["names"], "owner": None, "rounds": per_shard[0]["rounds"]}
-    return {**common, "kept": kept, "per_shard": per_shard}
+    mark = incomplete_mark(per_shard[0])  # other shards may be empty
+    return {**common, **mark, "kept": kept, "per_shard": per_shard}
 
 
 def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDict:
@@ -97,7 +99,7 @@ def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDi
     names = own["digests"].keys() & weights.keys()  # torch.distributed.checkpoint reads no weights
     replica = {name: {"replaces": own["digests"][name], "values": weights[name]} for name in names}
     common = {"names": state["names"], "owner": state["owner"], "rounds": own["rounds"]}
-    return {**common, "kept": kept, "replica": replica}
+    return {**common, **incomplete_mark(state), "kept": kept, "replica": replica}
 
 
 def _layout(params: Parameters, size: int) -> str:

@@ -25,6 +25,9 @@ USE_STATEFUL = "with torch.distributed.checkpoint, save and load the result of s
 OWN_KEYS = 64  # so many are always stored: DCP refuses a missing key, as of an added rank
 # A new state, or an older checkpoint, may lack these keys of the rounds.
 OPTIONAL_KEYS = "age", "anchors", "orders", "noise"
+# The key of an empty dict in a state that lacks tensors. DCP neither stores nor overwrites it, so
+# it marks a template into which DCP cannot have read them.
+INCOMPLETE = "incomplete"
 StateDict = dict[str, Any]
 Template = Mapping[tuple[str, str], Tensor]  # the parameter of each (kind, key) that will be stored
 
@@ -54,7 +57,8 @@ def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
     """Return `state` with all keys of `template`. `unpack` also returns the entries of `more`."""
     tensors = _tensors(state)
     others = {key: x for key, x in tensors.items() if key not in template and not is_dtensor(x)}
-    entries = {key: state[key] for key in ("rounds", "replica", "per_shard") if key in state}
+    optional = "rounds", "replica", "per_shard", INCOMPLETE
+    entries = {key: state[key] for key in optional if key in state}
     record = {"keys": list(tensors), "tensors": to_cpu(others), "entries": entries | more}
     kept: StateDict = {kind: {} for kind in state["kept"]}
     for (kind, key), tensor in tensors.items():
@@ -95,6 +99,11 @@ def unpack(state: StateDict, warns: bool, optional: Collection[str] = ()) -> Sta
             ResultWarning,
         )
     return {**state, **record["entries"], "names": names, "kept": kept}
+
+
+def incomplete_mark(state: StateDict) -> StateDict:
+    """Return the entry INCOMPLETE of `state`, if it has one, for a state that is made of it."""
+    return {INCOMPLETE: {}} if INCOMPLETE in state else {}
 
 
 def under_own_key(state: StateDict | None, place: Sequence[int]) -> StateDict:

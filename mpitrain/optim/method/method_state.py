@@ -17,6 +17,7 @@ from mpitrain import compressors
 from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.errors import MPITrainUserWarning, ResultWarning
 from mpitrain.optim.method.dcp_state import (
+    INCOMPLETE,
     USE_STATEFUL,
     Template,
     from_own_key,
@@ -281,6 +282,8 @@ class MethodState:
         for kind in {kind for kind, _ in self.template}.intersection(CARRIED):
             # DCP then loads the count into a new state, for `_warn_if_incomplete`.
             state["kept"].setdefault(kind, {}).setdefault(STEPS_KEY, torch.tensor(0, device="cpu"))
+        if self._empty_kinds(state):
+            state[INCOMPLETE] = {}
         own = size > 1 and not self.averaged and (residuals or self._replicas_differ())
         own = own or any(outer_momentum.OWNER_KEY in held for held in state["kept"].values())
         return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
@@ -322,7 +325,7 @@ class MethodState:
         self.averaged = owner is None
         if dropped and rank == 0:
             warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
-        if rank == 0:
+        if INCOMPLETE in state:
             self._warn_if_incomplete(state)
         if owner not in (None, [rank, size]) and rank < 2:
             sharded = outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
@@ -340,22 +343,30 @@ class MethodState:
         held = (state["kept"].get(kind, {}) for kind in self._divided_kinds)
         return copy.deepcopy(state, {id(x): x for tensors in held for x in tensors.values()})
 
+    def _empty_kinds(self, state: dict[str, Any]) -> list[str]:
+        """Return the kinds of state that a save stores, and of which `state` has no tensor."""
+        kinds = sorted({kind for kind, _ in self.saved_template})
+        return [kind for kind in kinds if not state["kept"].get(kind, {}).keys() - {STEPS_KEY}]
+
     def _warn_if_incomplete(self, state: dict[str, Any]) -> None:
-        rounds, kept = state.get("rounds", {}), state["kept"]
+        """Warn if DCP has read counts into `state`, but no tensors.
+
+        Every rank warns, so that a filter that raises lets all of them load in another way.
+        """
+        rounds = state.get("rounds", {})
         progress = rounds.get("way", {})
-        for kind in sorted({kind for kind, _ in self.saved_template}):
-            tensors = kept.get(kind, {})
+        for kind in self._empty_kinds(state):
             if kind == outer_momentum.KIND:
                 ended = rounds.get("steps", 0) > self._traits.start and "age" not in progress
                 counts, what = ended or progress.get("rounds"), kind
             else:
                 used = any(self._uses(kind, "", index) for index in self._codecs)
-                counts, what = used and tensors.get(STEPS_KEY), "residuals"
-            if counts and not tensors.keys() - {STEPS_KEY}:
+                counts, what = used and state["kept"].get(kind, {}).get(STEPS_KEY), "residuals"
+            if counts:
                 warn(
                     f"the loaded state counts finished rounds but has no {what}, so zeros are "
-                    f"used. That is right only after a change of method; {USE_STATEFUL}, whose "
-                    "load(checkpoint_id, key) also reads this checkpoint",
+                    "used: dcp.load reads only the tensors that its template already has. Load "
+                    "this checkpoint with stateful().load(checkpoint_id, key), on all ranks",
                     ResultWarning,
                 )
 

@@ -7,7 +7,6 @@ import mpitrain as mt
 from mpitrain.cli.doctor import one_bit, training_loops
 from mpitrain.comm import threaded
 from mpitrain.compressors import Int1
-from mpitrain.errors import ResultWarning
 from mpitrain.synchronizers.lean import update
 
 
