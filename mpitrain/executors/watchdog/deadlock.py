@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from mpitrain.errors import Disagreement
-from mpitrain.executors.watchdog.place import END
+from mpitrain.executors.watchdog.place import END, SAVE_STATE
 
 Pages = Mapping[int, Mapping[str, Any]]
 GRACE = 10.0  # seconds that the culprit has to end the job, before the other ranks raise
@@ -143,7 +143,9 @@ def make_error(pages: Pages, me: int) -> Disagreement:
         mine = "this rank has ended its program" + (f" after {steps} steps" if steps else "")
     doing = "still trains, in" if trains else "waits in"
     hint = "every rank must make the same calls in the same order"
-    if ended and trains:
+    if SAVE_STATE in (pages[me]["call"], pages[other]["call"]):
+        hint = "all ranks must call save_state(), so remove the test of is_main_process before it"
+    elif ended and trains:
         hint = f"every rank must make the same number of steps: {UNEVEN_HINT}"
     elif trains != pages[me]["call"].startswith(TRAINING_CALLS):
         hint += f", none below `if comm.rank == 0:`; if some have fewer batches, {UNEVEN_HINT}"

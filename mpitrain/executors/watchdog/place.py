@@ -17,6 +17,7 @@ from mpitrain.utils.user_code import is_library
 
 _FRAME = re.compile(r'  File "(.*)", line (\d+) in (.*)')
 END = "the end of its program"
+SAVE_STATE = "accelerator.save_state()"
 # What a program calls, by the end of the file's path: as people write it.
 CALLS = {"/mpitrain/comm/communicator.py": "comm.{}()",
          "/mpitrain/optim/optimizer.py": "optimizer.{}()",
@@ -113,7 +114,9 @@ def called(told, thread):
         known = next((end for end in CALLS if path.endswith(end)), None)
         if known and function == "_at_exit":
             return END
-        if known and function == "__init__":
+        if path.endswith("/accelerate/accelerator.py") and function == "save_state":
+            call = SAVE_STATE
+        elif known and function == "__init__":
             call = MADE.get(known, call)
         elif known and not function.startswith(("_", "<")):  # "<module>": it is imported
             call = CALLS[known].format(function)

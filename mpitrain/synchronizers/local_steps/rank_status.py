@@ -85,8 +85,8 @@ class StatusExchange:
         if events[0] != events[1] and not (asynchronous and partly_finished(summary)):
             raise UsageError(
                 f"ranks {sorted(ranks)} are at different points of a round: all ranks must call "
-                "step(), synchronize() and save in the same order; if their numbers of batches "
-                "differ, train within opt.join()"
+                "step(), synchronize() and each save, such as Accelerate's save_state(), in the "
+                "same order; if their numbers of batches differ, train within optimizer.join()"
             )
         return summary
 

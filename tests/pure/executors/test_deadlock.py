@@ -4,7 +4,12 @@ import random
 
 import pytest
 
-from mpitrain.executors.watchdog.deadlock import DeadlockDetector, find_culprit, find_deadlock
+from mpitrain.executors.watchdog.deadlock import (
+    DeadlockDetector,
+    find_culprit,
+    find_deadlock,
+    make_error,
+)
 from mpitrain.executors.watchdog.place import END
 
 
@@ -83,6 +88,12 @@ def test_a_rank_that_cannot_be_heard_of_may_go_on():
 def test_a_group_does_not_wait_for_those_that_are_none_of_it():
     one, other = (page(name, "comm.barrier()", **{name: 3, "verbs": 1}) for name in ("a", "b"))
     assert find_deadlock(ranks(one, one, other, other), 4) == set()
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_save_state_on_the_main_process_alone_gets_its_remedy(rank):
+    saving = page("verbs", "accelerator.save_state()", buckets=8, verbs=5, end=0)
+    assert "all ranks must call save_state()" in str(make_error(ranks(saving, training()), rank))
 
 
 def test_a_deadlock_is_reported_once_every_page_was_written_anew():

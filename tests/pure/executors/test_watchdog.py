@@ -275,6 +275,10 @@ def test_the_page_says_where_the_main_thread_is_outside_of_mpitrain():
             ["/mpitrain/optim/joining.py _follow", "/mpitrain/optim/joining.py context"],
             "optimizer.join()",
         ),
+        (
+            ["/mpitrain/comm/replicas.py differing", "/accelerate/accelerator.py save_state"],
+            "accelerator.save_state()",
+        ),
         (["/torch/nn/functional.py linear"], ""),
     ],
 )

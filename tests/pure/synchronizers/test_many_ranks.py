@@ -37,7 +37,7 @@ def test_the_summary_of_a_round_in_numbers():
 
 
 def test_ranks_at_different_events_are_named():
-    with pytest.raises(UsageError, match=r"ranks \[1, 4\] are at different points"):
+    with pytest.raises(UsageError, match=r"ranks \[1, 4\] are at different points.*save_state"):
         summaries([RankStatus(event) for event in (IDLE, EXCHANGE, EXCHANGE, FINISH, FINISH)])
 
 
