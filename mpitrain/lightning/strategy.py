@@ -215,6 +215,7 @@ class MPITrainStrategy(DDPStrategy):
         self._accumulation = trainer.accumulate_grad_batches
         self.method = self._register()
         if self.method is not None:
+            self.method._strategy.exit_check.disable()
             self._averaging = AveragingScope(trainer, self.method, self._synchronized is not None)
         self._settings = restart.describe(trainer)
         self._limits = restart.describe_limits(trainer)

@@ -165,7 +165,7 @@ class Coordinator:
         self._watch_model(comm, on_lazy_init)
 
     def _watch_model(self, comm: Comm, on_lazy_init: Callable[[], object]) -> None:
-        self.strategy.watch_model(self.replica.model, "opt")
+        self.strategy.watch_model(self.replica.model, "optimizer")
         self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
         self._watch_for_ddp(comm)
         if self.strategy.sees_discards:

@@ -317,6 +317,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 yield
         finally:
             self._in_join = outer
+            parts.strategy.exit_check.clear()  # the end of the block ends the round
 
     def _advance_steps(self, minimum: int) -> int:
         self.steps = max(minimum, self.steps + self._parts.strategy.pop_steps())
@@ -369,6 +370,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         if error_type is None:
             self.close()
+        elif self._coordinator is not None:
+            self._coordinator.strategy.exit_check.clear()
         self._release()
 
     @property

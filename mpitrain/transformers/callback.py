@@ -250,6 +250,7 @@ class Callback(TrainerCallback):
             self.hook = register_synchronizer(
                 model, optimizer, synchronizer or "bsp", compressor=compressor, scaler=scaler
             )
+            self.hook._strategy.exit_check.disable()
             optimizer.register_state_dict_post_hook(self._add_method_state)
 
     def _load_method_state(self, checkpoint: checkpoints.Saved) -> None:

@@ -3,6 +3,7 @@
 import io
 import warnings
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import mpitrain as mt
+from mpitrain.optim.method import exit_check
+from mpitrain.runtime.preemption.signals import polling
 
 pytestmark = [pytest.mark.mpi, pytest.mark.long]
 SHARDED = [pytest.mark.fsdp, pytest.mark.four_ranks]
@@ -302,6 +305,40 @@ def test_a_save_within_a_round_is_quiet_and_resumes_exactly(comm, folder, entry)
         dcp.save(dict(reversed(first.parts().items())), checkpoint_id=folder)  # the method first
         dcp.load(second.parts(), checkpoint_id=folder)
     assert second.train(3, 6).weights() == first.train(3, 6).weights()
+
+
+@pytest.mark.mpi(min_size=2)
+@ALL_ENTRY_POINTS
+def test_only_an_exit_within_a_round_warns(comm, entry, monkeypatch):
+    def warnings_at_exit():
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            exit_check.warn_if_due()
+        return sum(comm.all_gather_object([str(each.message) for each in caught]), [])
+
+    def enter(block):
+        with block():
+            pass
+
+    monkeypatch.setattr(exit_check, "_due", {})
+    monkeypatch.setattr(polling, "stopping", False)
+    monkeypatch.delattr("sys.last_value", raising=False)
+    run = Run(entry, None, mt.DiLoCo(every=3), shards=2 if comm.size == 4 else 1).train(3)
+    assert not warnings_at_exit()
+    method, name = run.method, "optimizer" if entry == "optimizer" else "state"
+    ends = [method.synchronize, method.full_state_dict, partial(enter, method.averaged_model)]
+    if entry == "optimizer":
+        ends.insert(0, partial(enter, method.join))
+    for end in *ends, method.close:
+        run.train(1)
+        (text,) = warnings_at_exit()
+        assert f"call {name}.synchronize() on all ranks" in text
+        for reason in "sys.last_value", "mpitrain.runtime.preemption.signals.polling.stopping":
+            with monkeypatch.context() as patch:
+                patch.setattr(reason, True, raising=False)
+                assert not warnings_at_exit()
+        end()
+        assert not warnings_at_exit()
 
 
 @ALL_ENTRY_POINTS

@@ -167,3 +167,10 @@ def test_a_program_that_hides_tracebacks_keeps_its_exit_code(environ, tmp_path):
     program.write_text("import sys\nsys.tracebacklimit = 0\nsys.exit(3)")
     ended = mpitrain("launch", "-n", 1, program, environ=environ)
     assert ended.returncode == 3 and ended.stderr.endswith("exit code 3\n"), ended
+
+
+@pytest.mark.long
+def test_an_exit_within_a_round_gets_one_warning(run_launch):
+    ended = run_launch(2, "open_round.py")
+    assert ended.code == 0, ended
+    assert sum("call optimizer.synchronize()" in line for line in ended.errors) == 1, ended

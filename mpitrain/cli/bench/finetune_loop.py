@@ -145,6 +145,7 @@ class FineTune:
             register_torch_hook(ddp, group, chosen.get("compressor"))
         elif "synchronizer" in chosen:
             state = mpitrain.register_synchronizer(ddp, optimizer, **chosen)
+            state._strategy.exit_check.disable()
         elif chosen:
             state = mpitrain.register_compression(ddp, **chosen, optimizer=optimizer)
         return ddp, optimizer, state

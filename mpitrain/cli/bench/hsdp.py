@@ -119,6 +119,7 @@ class WarmModel:
         if method is not None:
             method = {**method, "synchronizer": method.get("synchronizer") or "bsp"}
             self._state = mpitrain.register_synchronizer(self._model, self._optimizer, **method)
+            self._state._strategy.exit_check.disable()
             every = getattr(method["synchronizer"], "every", 1)
         self._steps = -(-args.steps // every) * every
         self._train(max(WARM_UP, every))

@@ -188,6 +188,7 @@ def made(chosen, comm):
         way.optimizer = mpitrain.DistributedOptimizer(
             way.optimizer, way.model, comm, bucket_bytes=chosen.bucket_bytes, schedule="wait_free",
             **{key: _short_warm_up(value) for key, value in methods.options(method).items()})
+        way.optimizer._parts.strategy.exit_check.disable()
         ways.append(way)
     for word in chosen.peers:
         peer, _, size = word.partition(":")

@@ -24,6 +24,7 @@ from mpitrain.comm.replicas import average_tensors, differing
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
+from mpitrain.optim.method.exit_check import ExitCheck
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import JobRounds, Rounds
 from mpitrain.utils.digests import are_close, digest, holds_floats, sketch
@@ -54,10 +55,11 @@ class ModelAverage:
         others: Named,
         buffers: Buffers,
         shardings: Mapping[str, int],
+        exit_check: ExitCheck,
         meter: Meter | None = None,
         sum_over_shards: Callable[[Tensor], object] = lambda values: None,
     ) -> None:
-        self._sum_over_shards = sum_over_shards
+        self._exit_check, self._sum_over_shards = exit_check, sum_over_shards
         self._meter = meter or Meter(comm.size)
         self._unmetered_comm, self._comm = comm, metered(comm, self._meter)
         self._rounds, self._buffers = rounds, buffers
@@ -98,6 +100,7 @@ class ModelAverage:
         if self._restore_generators is not None:
             yield
             return
+        self._exit_check.clear()
         self._restore_generators = _snapshot_generators()
         averages = self._is_replica and not self._rounds.uneven
         with ExitStack() as at_exit:
@@ -128,6 +131,7 @@ class ModelAverage:
 
     def synchronize(self) -> None:
         """End the round, and average the weights that the method has left apart. Collective."""
+        self._exit_check.clear()
         with self.on_replica():
             self._rounds.finish()
             if self._rounds.local and self._rounds.level:
@@ -199,6 +203,7 @@ class ModelAverage:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Replace the mean that was saved with `state`. Other weights are the program's choice."""
+        self._exit_check.clear()
         if self._restore_generators is not None:  # keep what a load inside the block restores
             self._tensors, self._restore_generators = {}, lambda: None
         named = {**self._params, **self._named_buffers()}

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary, WeakMethod
 import torch
 
 from mpitrain import compressors
+from mpitrain.comm import threaded
 from mpitrain.comm.metered import MeteredComm, metered, metered_channel, reduces_by_node
 from mpitrain.compressors import Compressor, ResidualBuffer
 from mpitrain.compressors.cast import Auto
@@ -34,6 +35,7 @@ from mpitrain.gradients import left_behind
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.consistency import DriftCheck
 from mpitrain.optim.method.compression_tuner import CompressionTuner
+from mpitrain.optim.method.exit_check import ExitCheck
 from mpitrain.optim.method.method_state import CODEC, MethodState, renamed
 from mpitrain.optim.method.model_average import ModelAverage, Named
 from mpitrain.optim.method.residual_carryover import ResidualCarryover
@@ -144,6 +146,7 @@ class Strategy:
     def _add_model_average(self, model: torch.nn.Module, others: Named, shardings: Any) -> None:
         trained = dict(zip(self._names, self._params, strict=True))
         buffers = self._model_buffers
+        self.exit_check = ExitCheck(model)
         self.model_average = ModelAverage(
             self._comm,
             self.rounds,
@@ -152,6 +155,7 @@ class Strategy:
             others,
             buffers,
             shardings,
+            exit_check=self.exit_check,
             meter=self._meter,
             sum_over_shards=self._sum_over_shards,
         )
@@ -367,7 +371,11 @@ class Strategy:
         self.channel.all_reduce(values, op="max", what="costs").wait()
 
     def watch_model(self, model: torch.nn.Module, owner: str) -> None:
-        """Warn if `model` is evaluated within a round. The program calls us `owner`."""
+        """Warn of an evaluation or an exit within a round. The program calls us `owner`."""
+        replica_size = self.gradient_comm.size if self.between_nodes else 1
+        is_process = not isinstance(self._comm, threaded.Comm)
+        if self.checks.warns and is_process and self._comm.size > replica_size:
+            self.exit_check.enable(owner)
         if isinstance(self.rounds, LocalRounds):
             self._cleanup.callback(self.rounds.extended_timeout.close)
             if self._comm.rank == 0 and self._comm.size > 1:
@@ -450,6 +458,7 @@ class Strategy:
         if self.rounds.local:
             self.state.release_loaded(self._params)
         round_ended = self.rounds.step()
+        self.exit_check.note_step(self.rounds.local and not self.rounds.level)
         if round_ended and self.rounds.local and self.rounds.level and not self.rounds.uneven:
             self.drift.sample(self._optimizer, others=True)
         if round_ended and self._tuner is not None:

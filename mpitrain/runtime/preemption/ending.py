@@ -210,6 +210,7 @@ class Ending:
 
         It becomes the outcome only when the program has exited, because its save may still fail.
         """
+        polling.stopping = result is not None
         if self.comm.rank or not self._run_dir:
             return
         if result is not None and outcome.state(self._run_dir) == outcome.DONE:

@@ -30,6 +30,7 @@ class Polling:
     def __init__(self) -> None:
         self.possible = False  # it has a DistributedOptimizer, and may poll only once an epoch
         self.active = False  # it has read `stop_requested`, or made an Ending
+        self.stopping = False  # it has been told to stop
         self._recorded = False
 
     def read(self, stop: bool) -> bool:

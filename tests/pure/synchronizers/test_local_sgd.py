@@ -556,7 +556,7 @@ def test_a_model_that_is_one_ranks_own_is_not_used_in_silence():
         return said
 
     silent, warned, *rest = run(2, program)[0]
-    assert silent == [] and "call opt.synchronize() on all ranks" in warned[0]
+    assert silent == [] and "call optimizer.synchronize() on all ranks" in warned[0]
     assert rest == [[], []]  # once is enough
 
 

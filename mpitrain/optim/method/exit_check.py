@@ -1,0 +1,72 @@
+"""Warns when a program ends within a round of local steps. All of it is local.
+
+A check is due from a step that leaves the replicas apart until the next synchronization, load or
+`averaged_model()`, in which the program can save one model. It outlives its optimizer.
+"""
+
+import atexit
+import os
+import sys
+import weakref
+from functools import cache
+
+from torch.nn import Module
+
+from mpitrain.runtime import launch
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.signals import polling
+from mpitrain.utils.user_code import warn
+
+_due: dict["ExitCheck", str] = {}  # with the program's name for what has `synchronize()`
+
+
+class ExitCheck:
+    """The check of one method. It does nothing until `enable`."""
+
+    def __init__(self, model: Module) -> None:
+        self._model = weakref.ref(model)
+        self._owner = ""
+        for earlier in [check for check in list(_due) if check._model() is model]:
+            earlier.clear()  # a new method begins with equal replicas
+
+    def enable(self, owner: str) -> None:
+        self._owner = owner
+        _register()
+
+    def disable(self) -> None:
+        """For an adapter that ends the last round itself, or a model that is thrown away."""
+        self._owner = ""
+        self.clear()
+
+    def note_step(self, replicas_differ: bool) -> None:
+        if replicas_differ and self._owner:
+            _due[self] = self._owner
+        else:
+            self.clear()
+
+    def clear(self) -> None:
+        _due.pop(self, None)
+
+
+@cache
+def _register() -> None:
+    atexit.register(warn_if_due)
+    os.register_at_fork(after_in_child=_due.clear)
+
+
+def warn_if_due() -> None:
+    """Warn once, whatever the number of methods, unless the program has failed or was stopped."""
+    if not _due or hasattr(sys, "last_value") or _was_stopped():
+        return
+    warn(
+        "the program has ended within a round of local steps, so its ranks hold different models: "
+        f"call {min(_due.values())}.synchronize() on all ranks after the last step, before you "
+        "save or export the model",
+        stacklevel=2,  # no line of the program is left to name, and ours would not help
+    )
+
+
+def _was_stopped() -> bool:
+    """A program with signal handlers of its own does not poll; then the launcher knows."""
+    run_dir = launch.launched()
+    return polling.stopping or bool(run_dir and outcome.asked(run_dir))
