@@ -318,7 +318,7 @@ class UnsyncedWarning:
             f"or call {owner}.synchronize() on all ranks first"
         )
         # The compiler calls it while tracing; with fullgraph=True it would refuse a warning.
-        self._warn = torch.compiler.assume_constant_result(lambda: warn(text))
+        self._warn = torch.compiler.assume_constant_result(lambda: warn(text, ResultWarning))
         self.rounds: weakref.ref[Rounds] | None = weakref.ref(rounds)
 
     def evaluated(self, module: torch.nn.Module, args: object) -> None:
