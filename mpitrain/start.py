@@ -36,6 +36,7 @@ from mpitrain.runtime import (
     records,
     relay,
     standby,
+    steps,
     supervisor,
     suspension,
 )
@@ -136,16 +137,16 @@ def _execute(me, argv):
 
 
 def _was_alone():
-    """Return whether this rank has used torch, but no MPI and no process group."""
+    """Return whether this rank has used torch, but has not trained in a group."""
     with contextlib.suppress(Exception):  # a diagnostic must not cost the record of the end
+        accelerate = sys.modules.get("accelerate.state")
+        if accelerate and accelerate.is_initialized():  # on CPUs it opens a group, and ignores it
+            return accelerate.PartialState().num_processes == 1 and not steps.made
         MPI = sys.modules.get("mpi4py.MPI")
         if MPI is not None and MPI.Is_initialized():  # which stays true after MPI_Finalize
             return False
         if "torch" not in sys.modules:  # it trains nothing, and may be meant to run as copies
             return False
-        accelerate = sys.modules.get("accelerate.state")
-        if accelerate and accelerate.is_initialized():  # on CPUs it opens a group, and ignores it
-            return accelerate.PartialState().num_processes == 1
         from mpitrain.utils import torch_compat
 
         return not torch_compat.had_process_group()

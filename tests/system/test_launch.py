@@ -83,8 +83,9 @@ def test_a_module_runs_like_a_script(run_launch):
 
 
 @pytest.mark.long
-def test_ranks_that_use_torch_without_a_group_are_reported(run_launch):
-    ended = run_launch(2, "no_group.py", variables={"CUDA_VISIBLE_DEVICES": ""})
+@pytest.mark.parametrize("program", [["-m", "torch.version"], "accelerator_alone.py"], ids=str)
+def test_ranks_that_use_torch_without_a_group_are_reported(run_launch, program):
+    ended = run_launch(2, program, variables={"CUDA_VISIBLE_DEVICES": ""})
     assert ended.code == 0 and "the 2 ranks ran as independent copies" in ended.errors[-1], ended
 
 
