@@ -10,7 +10,7 @@ import h5py
 import numpy
 import pytest
 import torch
-from launched import execute, in_turn, mpitrain
+from launched import PROGRAMS, execute, in_turn, mpitrain
 
 import mpitrain as mt
 from mpitrain.comm.communicator import Communicator
@@ -31,6 +31,12 @@ THREE_WAYS = f"import sys\nsys.path.append({str(EXAMPLES)!r})\nimport three_ways
 (ACCUMULATION,) = snippets("from-ddp-and-horovod.md")
 
 
+def quietly(source):
+    """Return a program that fails if `source` warns."""
+    imports = f"import sys\nsys.path.append({str(PROGRAMS)!r})\nimport strict\n"
+    return f"{imports}with strict.quiet():\n    exec({source!r})\n"
+
+
 def losses(name, text):
     found = re.findall(rf"{name}: epoch (\d), loss ([\d.]+)", text)
     assert [epoch for epoch, _ in found] == ["0", "1", "2"], text
@@ -46,10 +52,11 @@ def run(shell, tmp_path_factory):
         "validation": VALIDATION,
         "stops": STOPS,
         "schedules": SCHEDULE_SETUP + "".join(map(with_a_step, snippets("schedules.md"))),
-        "wrong_resume": WRONG_RESUME_PROGRAM,
         "methods": METHODS,
         "hdf5": HDF5.replace("START_METHOD", "fork"),
     }
+    programs = {name: quietly(source) for name, source in programs.items()}
+    programs["wrong_resume"] = WRONG_RESUME_PROGRAM
     launch = in_turn(2, programs, folder, shell)
     write_images(folder / "hdf5")
     return lambda name: launch.check(name) and folder / name
@@ -199,7 +206,7 @@ for batch in micro_batches:
 METHODS = METHOD_SETUP + "".join(
     f"model = make_model()\n{example}check_replicas()\n"
     for example in (
-        snippets("compressors.md")[0] + ACCUMULATION,
+        snippets("compressors.md")[0].replace('"int8"', '"int8", scaler=scaler') + ACCUMULATION,
         snippets("local-sgd.md")[0].replace("...", THREE_STEPS),
         snippets("stragglers.md")[0],
     )
@@ -284,17 +291,16 @@ for resumed in (False, True):
 assert results[0].equal(results[1])
 checkpoints.close()
 dist.barrier()
-os._exit(0)  # gloo's threads sometimes abort while Python ends
 """
+DDP_EXIT = "os._exit(0)"  # gloo's threads sometimes abort while Python ends
 
 
 @pytest.mark.long
 def test_the_ddp_page_stops_and_resumes_under_torchrun_without_mpi(environ, tmp_path):
     register, loop = snippets("ddp.md")
     check = DDP_CHECK.replace("REGISTER", register)
-    (tmp_path / "ddp.py").write_text(
-        f"{DDP_SETUP}model, optimizer = begin()\n{register}{loop}{check}"
-    )
+    program = f"{DDP_SETUP}model, optimizer = begin()\n{register}{loop}{check}"
+    (tmp_path / "ddp.py").write_text(quietly(program) + DDP_EXIT)
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     done = execute(*command, "ddp.py", cwd=tmp_path, environ=environ)
     assert done.returncode == 0, done.stderr

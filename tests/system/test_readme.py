@@ -47,7 +47,7 @@ def test_the_loop_after_the_diff_runs_on_two_ranks_and_goes_on_with_one(environ,
     for ranks, greeting in (2, "starting a new run"), (1, "resuming from step 100"):
         folder = tmp_path / str(ranks)
         folder.mkdir()
-        with Launch(ranks, [str(script)], (), (), environ, folder) as started:
+        with Launch(ranks, "strict.py", [script], (), environ, folder) as started:
             ended = started.finish()
         assert ended.code == 0, ended
         assert "".join(ended.output).count(greeting) == 1, ended

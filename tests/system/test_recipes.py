@@ -15,6 +15,7 @@ SOURCES = {path.stem: path.read_text() for path in EXAMPLES.glob("*.py")}
 RECIPES = [  # in one launch; those of FSDP2 need four ranks, and are in hsdp_trainer_cases.py
     # First: event files are read by name, and a process's 10th precedes its 9th.
     "tensorboard_logging",
+    "loop",
     "custom_compressor",
     "ddp_loop",
     "muon_diloco",
@@ -23,9 +24,11 @@ RECIPES = [  # in one launch; those of FSDP2 need four ranks, and are in hsdp_tr
     "lightning_cli",
     "lightning_hydra",
     "accelerate_loop",
+    "diffusion_ema",
     "text_data",
     "peft_lora",
     "trl_sft",
+    "trl_lora",
 ]
 
 
@@ -47,8 +50,8 @@ def used_names(source):
 def test_every_example_is_run_or_imported_by_one_that_is():
     cases = (PROGRAMS / "hsdp_trainer_cases.py").read_text()
     sharded = re.findall(r'recipe_cases.check\("(\w+)"\)', cases)
-    run = {*sharded, *RECIPES}
-    run |= {"loop", "three_ways", "validation"}  # by test_readme.py and test_docs.py
+    run = {*sharded, *RECIPES} & set(SOURCES)
+    run |= {"three_ways", "validation"}  # by test_docs.py
     run |= {"torchtitan_method"}  # by tests/torchtitan
     imported = {name.partition(".")[0] for stem in run for name in used_names(SOURCES[stem])}
     assert not set(SOURCES) - run - imported
@@ -73,6 +76,22 @@ def test_the_examples_use_only_the_names_of_the_api_page():
         ours = {name for name in used_names(source) if re.match(r"mpitrain\.(?!horovod)", name)}
         assert ours <= public, stem
         assert not re.findall(r"\._[a-z]\w*", source), stem
+
+
+@pytest.mark.parametrize(
+    "program, error",
+    [
+        ("warn('untrue')", "untrue"),
+        ("get_logger('mpitrain.part').warning('untrue')", "untrue"),
+        ("get_logger('mpitrain.part').warning('untrue'); raise SystemExit(75)", "untrue"),
+        ("warnings.simplefilter('ignore')", "overridden the filter"),
+        ("get_logger('mpitrain').setLevel('ERROR')", "silenced the logger"),
+    ],
+)
+def test_a_program_that_warns_or_hides_warnings_is_not_quiet(program, error):
+    strict = runpy.run_path(str(PROGRAMS / "strict.py"))
+    with pytest.raises((AssertionError, Warning), match=error), strict["quiet"]():
+        exec(program, strict)
 
 
 @pytest.mark.long

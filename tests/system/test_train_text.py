@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import h5py
 import numpy as np
 import pytest
-from launched import LIMIT
+from launched import LIMIT, PROGRAMS
 
 from mpitrain.cli.reports import report
 from mpitrain.data import Sampler
@@ -33,10 +33,11 @@ SMALL = ("--width=32", "--layers=2", "--context=32", f"--batch={BATCH}", "--log-
 SLOWER = ("--width=64", "--layers=2", f"--batch={BATCH}")  # some ten ms a step
 
 
-def launched(*options, ranks=RANKS, launcher=(), job=JOB, **variables):
-    """Start a run in the repository's root; return its process."""
-    words = [sys.executable, "-m", "mpitrain", "launch", "-n", str(ranks), *launcher, str(job)]
-    return started([*words, *map(str, options)], **variables)
+def launched(*options, ranks=RANKS, launcher=(), job=JOB, quiet=False, **variables):
+    """Start a run in the repository's root; return its process. A `quiet` one must not warn."""
+    words = [sys.executable, "-m", "mpitrain", "launch", "-n", str(ranks), *launcher]
+    program = [PROGRAMS / "strict.py", job] if quiet else [job]
+    return started([*words, *map(str, (*program, *options))], **variables)
 
 
 def started(words, **variables):
@@ -124,22 +125,44 @@ def next_samples(path):
     return batches
 
 
+def stop(options, out, run, how, code):
+    """Start a run and stop it; return the saved step, and the command that it prints."""
+    options = *options, "--log-every=1", f"--out={out}"
+    process = launched(*options, launcher=("--run-dir", run), job=PACED, quiet=True, PACE="0.5")
+    until(lambda: rows(out, "step"), process)
+    if how.startswith("a file"):
+        (run / "stop").touch()
+    else:
+        os.kill(records.processes(run)[1].pid, getattr(signal, how.split()[0]))
+    stopped = ended(process)
+    assert stopped.returncode == code, stopped.out + stopped.err
+    assert outcome.read(run).code == code
+    step = rows(out, "stopped")[0]["step"]
+    assert 0 < step == rows(out, "step")[-1]["step"]
+    assert checkpoint(out, step).exists()
+
+    command = stopped.out.partition("to resume:\n")[2].splitlines()[0].removeprefix("[0]")
+    assert f"--out={out}" in command
+    return step, command
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.rare)])
-def test_twelve_steps_sigkill_and_eight_more_are_twenty_steps_bit_for_bit(tmp_path, workers):
+def test_a_run_that_is_stopped_and_then_killed_ends_with_the_same_bits(tmp_path, workers):
     options = (*SLOWER, "--steps=20", "--save-every=12", f"--workers={workers}", "--eval-every=12")
     straight, killed = tmp_path / "straight", tmp_path / "killed"
-    finished(*options, f"--out={straight}")
+    finished(*options, f"--out={straight}", quiet=True)
 
-    process = launched(
-        *options, f"--out={killed}", launcher=("--run-dir", tmp_path / "run"), job=PACED, HOLD="13"
-    )
+    step, _ = stop(options, killed, tmp_path / "first", "SIGUSR1 to one rank", 75)
+    how = {"launcher": ("--run-dir", tmp_path / "run"), "job": PACED, "quiet": True}
+    process = launched(*options, f"--out={killed}", **how, HOLD=str(13 - step))
     until(lambda: checkpoint(killed, 12).exists(), process)
     for rank in records.processes(tmp_path / "run").values():
         os.kill(rank.pid, signal.SIGKILL)
     assert ended(process).returncode != 0
+    assert f"resuming from step {step}" in process.out
 
-    assert "resuming from step 12" in finished(*options, f"--out={killed}")
+    assert "resuming from step 12" in finished(*options, f"--out={killed}", quiet=True)
     one, other = checkpoint(straight, 20), checkpoint(killed, 20)
     assert bits_saved(one) == bits_saved(other)
     assert {name.split("/")[0] for name in bits_saved(one)} >= {"model", "optimizer", "rng"}
@@ -150,43 +173,12 @@ def test_twelve_steps_sigkill_and_eight_more_are_twenty_steps_bit_for_bit(tmp_pa
     )
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "how, code",
-    [
-        ("SIGUSR1 to one rank", 75),
-        *(
-            pytest.param(how, 76, marks=pytest.mark.rare)
-            for how in ("a file named stop", "SIGTERM to one rank")
-        ),
-    ],
-)
-def test_a_request_to_stop_saves_and_prints_the_command_that_goes_on(tmp_path, how, code):
-    out, run = tmp_path / "out", tmp_path / "run"
-    process = launched(
-        *SMALL,
-        "--steps=60",
-        "--save-every=1000",
-        "--eval-every=1000",
-        f"--out={out}",
-        launcher=("--run-dir", run),
-        job=PACED,
-        PACE="0.5",
-    )
-    until(lambda: rows(out, "step"), process)
-    if how.startswith("a file"):
-        (run / "stop").touch()
-    else:
-        os.kill(records.processes(run)[1].pid, getattr(signal, how.split()[0]))
-    stopped = ended(process)
-    assert stopped.returncode == code, stopped.out + stopped.err
-    assert outcome.read(run).code == code
-    step = rows(out, "stopped")[0]["step"]
-    assert 0 < step < 60 and rows(out, "step")[-1]["step"] == step
-    assert checkpoint(out, step).exists()
-
-    command = stopped.out.partition("to resume:\n")[2].splitlines()[0].removeprefix("[0]")
-    assert f"--out={out}" in command
+@pytest.mark.rare
+@pytest.mark.parametrize("how", ["a file named stop", "SIGTERM to one rank"])
+def test_a_request_to_stop_saves_and_prints_the_command_that_goes_on(tmp_path, how):
+    out, options = tmp_path / "out", (*SMALL, "--steps=60", "--save-every=1000")
+    step, command = stop((*options, "--eval-every=1000"), out, tmp_path / "run", how, 76)
+    assert step < 60
     if not how.startswith("a file"):
         return  # the command is the same whoever asked: once is enough
     again = ended(started(shlex.split(command)))
@@ -200,12 +192,14 @@ def test_a_job_of_another_size_finishes_the_shared_run_that_a_stopped_one_began(
     store, run = Store(tmp_path / "shared"), tmp_path / "run"
     options = *SMALL[:-1], f"--shared-run={store.path}", "--samples=400", "--beta1=0.5"
     options += ("--method=diloco(every=4, lr=1, momentum=0.75)+int8",)
-    first = launched(*options, ranks=1, launcher=("--run-dir", run), job=PACED, PACE="0.2")
+    first = launched(
+        *options, ranks=1, launcher=("--run-dir", run), job=PACED, quiet=True, PACE="0.2"
+    )
     until(lambda: store.verdict(0), first)
     os.kill(records.processes(run)[0].pid, signal.SIGUSR1)
     assert ended(first).returncode == outcome.read(run).code == 75, first.out + first.err
     assert "--out" not in first.out.partition("to join it again:")[2]
-    assert "the run is finished" in finished(*options, "--eval-every=40")
+    assert "the run is finished" in finished(*options, "--eval-every=40", quiet=True)
     assert store.read("shared-run.json")["optimizer.betas"] == [[0.5, 0.95]]
 
     jobs = {rows(job, "start")[0]["ranks"]: job for job in tmp_path.glob("shared/jobs/*")}

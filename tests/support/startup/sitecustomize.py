@@ -2,12 +2,9 @@
 
 Most of such a process's time goes into these imports, and a third of that into collections that
 free nothing. Afterwards the collector runs as usual, and skips what has been imported.
-
-It also applies strict.py to the processes of a launch that asks for it.
 """
 
 import gc
-import os
 import sys
 from functools import partial
 from importlib.machinery import PathFinder
@@ -37,7 +34,3 @@ class Finder:
 
 
 sys.meta_path.insert(0, Finder)
-if "TEST_QUIET_FOLDER" in os.environ:
-    import strict
-
-    strict.quiet_until_exit()

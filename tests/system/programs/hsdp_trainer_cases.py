@@ -21,6 +21,8 @@ from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import FullyShardedDataParallelPlugin
 from accelerate_resume import check_exact_resume, check_gained_method, run
 from safetensors.torch import load_file
+from strict import quiet
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from trainer_cases import At, save_at
 from transformers import LlamaConfig, LlamaForCausalLM, PrinterCallback, Trainer, TrainingArguments
 
@@ -178,7 +180,7 @@ def plain_accelerate_resumes_exactly():
 
 
 @case
-def finetune_learns_a_text_with_a_compressor_and_writes_the_model():
+def finetune_stops_resumes_learns_a_text_and_writes_the_model():
     sys.path += [str(ROOT / "jobs"), str(ROOT / "tests" / "support")]
     import tiny_gpt2
 
@@ -188,8 +190,14 @@ def finetune_learns_a_text_with_a_compressor_and_writes_the_model():
     out, arguments = FOLDER / "finetune", [tiny_gpt2.arguments(FOLDER) if RANK == 0 else None]
     dist.broadcast_object_list(arguments)
     options = ["--steps=20", "--compressor=int8", "--shard=2", f"--out={out}"]
+    words = [*map(str, arguments[0]), *options]
+    signalling = register_optimizer_step_post_hook(lambda *_: signal.raise_signal(signal.SIGUSR1))
     with redirect_stdout(io.StringIO()) as printed:
-        finetune.main([*map(str, arguments[0]), *options])
+        with quiet(), signalling, pytest.raises(SystemExit, match="75"):
+            finetune.main(words)
+        on_rank_0(lambda: Path(launch.launched(), "stop").unlink(missing_ok=True))
+        with quiet():
+            finetune.main(words)
     if RANK:
         return
     output, blocks = printed.getvalue(), len(tiny_gpt2.TEXT) // 16
@@ -208,8 +216,8 @@ def the_fsdp2_recipes_and_the_program_of_the_manual():  # last: they make their 
     os.chdir(FOLDER)
     import recipe_cases
 
+    os.environ.pop("MPITRAIN_RUN_DIR", None)  # or a stop would apply to all later runs
     recipe_cases.check("fsdp2")
-    os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the stop would apply to all later runs
     recipe_cases.check("hsdp_dcp")
     recipe_cases.check("lightning_hsdp")
 

@@ -1,7 +1,8 @@
 """Runs and checks programs of jobs/examples in every rank: recipe_cases.py FOLDER NAME...
 
 FOLDER holds the model `tiny` and `notes.txt`. Each start of a program gets new globals and
-imports `task` anew, but shares the process with the others.
+imports `task` anew, but shares the process with the others. No start may warn. The folder `ported`
+has programs in the manner of public ones, after the few edits that mpitrain needs.
 """
 
 import io
@@ -9,6 +10,7 @@ import os
 import re
 import signal
 import sys
+from collections import Counter
 from contextlib import redirect_stderr, suppress
 from pathlib import Path
 from types import ModuleType
@@ -16,20 +18,23 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
-from alarms import alarms
+from strict import quiet
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.testing import assert_close
 
 import mpitrain as mt
 from mpitrain import cli
+from mpitrain.checkpoint import experiment
 from mpitrain.comm import stopping
 from mpitrain.runtime.launch import LAUNCHERS
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "jobs" / "examples"
-PROGRAMS = {path.stem: path.read_text() for path in EXAMPLES.glob("*.py")}
+PORTED = Path(__file__).resolve().with_name("ported")
+PROGRAMS = {path.stem: path.read_text() for x in (EXAMPLES, PORTED) for path in x.glob("*.py")}
 sys.path.insert(0, str(EXAMPLES))
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the references run on the CPU
+os.environ["HYDRA_FULL_ERROR"] = "1"  # or an error would look like the exit after a stop
 comm = mt.init()
 EPOCH = 512 // 16 // comm.size  # steps
 
@@ -69,10 +74,12 @@ def start(source, folder, crash_at=None, signal_at=None):
 
     for name in PROGRAMS:
         sys.modules.pop(name, None)
+    experiment._results.clear()  # as in a new process
     source = source.replace("runs/", f"{folder}/").replace("distilbert/distilgpt2", "tiny")
-    with register_optimizer_step_post_hook(count), suppress(SystemExit if signal_at else Crash):
+    ending = SystemExit if signal_at else Crash
+    with quiet(), register_optimizer_step_post_hook(count), suppress(ending):
         exec(compile(source, file, "exec"), names)
-    if "accelerator" in names:  # `end_training` has destroyed its process group
+    if "accelerator" in names:  # `end_training` destroys its process group
         names["accelerator"].state._reset_state(reset_partial_state=True)
     if "task" in sys.modules:
         names["net"] = sys.modules["task"].net
@@ -96,7 +103,7 @@ def forget_stop():
 
 def weights(names):
     """Return the parameters that a start has ended with, of FSDP2 this rank's shards."""
-    model = names["net"] if "net" in names else names["trainer"].model
+    model = names["trainer"].model if "trainer" in names else names.get("net", names.get("model"))
     return flat(p.to_local() if hasattr(p, "to_local") else p for p in model.parameters())
 
 
@@ -104,29 +111,24 @@ def full_weights(names):
     return flat(p.full_tensor() for p in names["net"].parameters())
 
 
-def check_restarts(source, epoch=EPOCH, shards=1):
-    """Check that replicas agree, a crash changes no bit, and a finished run stays as it is."""
-    whole = start(source, "whole")
-    replicas = comm.all_gather_object(weights(whole))
-    assert torch.equal(replicas[comm.rank], replicas[comm.rank % shards])
-    assert start(source, "resumed", crash_at=epoch + 2)["updates"] < whole["updates"]
-    for updates in whole["updates"] - epoch, 0:
-        again = start(source, "resumed")
-        assert again["updates"] == updates
-        assert_close(weights(again), weights(whole), rtol=0, atol=0)
-    return whole
-
-
-def check_signal(source, saving_at, start=start, signal_at=5):
+def check_restarts(source, saving_at, start=start, signal_at=5, epoch=None, shards=1):
     """Check that a stop by SIGTERM and a resume equal a run that only saves at that step.
 
-    `saving_at(source, updates)` returns the program that also saves after so many updates.
+    `saving_at(source, updates)` returns the program that also saves after so many updates. With
+    the steps of an `epoch`, the resumed run also crashes after its next save. In the end the
+    replicas must agree, and a further start must change nothing.
     """
-    stopped = start(source, "stopped", signal_at=signal_at)["updates"]
-    whole = start(saving_at(source, stopped), "undisturbed")
-    assert signal_at <= stopped < whole["updates"]
-    for updates in whole["updates"] - stopped, 0:
-        again = start(source, "stopped")
+    done = start(source, "resumed", signal_at=signal_at)["updates"]
+    whole = start(saving_at(source, done), "whole")
+    assert signal_at <= done < whole["updates"]
+    replicas = comm.all_gather_object(weights(whole))
+    assert torch.equal(replicas[comm.rank], replicas[comm.rank % shards])
+    if epoch:
+        saved = (done // epoch + 1) * epoch
+        start(source, "resumed", crash_at=saved - done + 2)
+        done = saved
+    for updates in whole["updates"] - done, 0:
+        again = start(source, "resumed")
         assert again["updates"] == updates
         assert_close(weights(again), weights(whole), rtol=0, atol=0)
     return whole
@@ -136,14 +138,31 @@ def loop_saving_at(source, step):
     return source.replace("if stop or ", f"if stop or step == {step} or ")
 
 
-def module_saving_at(source, step):
-    hook = f"""def on_train_batch_end(self, *_):
+def task_saving_at(source, step):
+    return re.sub("from task import .*", lambda _: loop_saving_at(PROGRAMS["task"], step), source)
+
+
+def trainer_saving_at(source, step):
+    callback = f"""import transformers
+class SaveAt(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_save |= state.global_step == {step}
+trainer.add_callback(SaveAt)
+train("""
+    return re.sub(r"(?m)^train\(", callback, source)
+
+
+def saving_hook(step):
+    return f"""def on_train_batch_end(self, *_):
         globals()["trainer"] = self.trainer
         if self.global_step == {step}:
             self.trainer.save_checkpoint("runs/unused.ckpt")
 
     def training_step"""
-    module = PROGRAMS["lightning_module"].replace("def training_step", hook)
+
+
+def module_saving_at(source, step):
+    module = PROGRAMS["lightning_module"].replace("def training_step", saving_hook(step))
     return source.replace("from lightning_module import Module", module)
 
 
@@ -151,7 +170,8 @@ def start_configured(source, folder, **options):
     """Start a program in `folder`, with the arguments of the first command in its docstring."""
     Path(folder).mkdir(exist_ok=True)
     os.chdir(folder)
-    with mock.patch("sys.argv", re.search("launch -n 2 (.*)", source)[1].split()):
+    command = re.search("launch -n 2 (.*)", source)
+    with mock.patch("sys.argv", command[1].split() if command else ["train.py"]):
         names = start(source, ".", **options)
     os.chdir("..")
     return names
@@ -203,7 +223,7 @@ def check_trainer(source):
     """Return the trained model, after comparing a run without a method with `trainer.train()`."""
     plain = start(re.sub(r"(?m)^train\(.*", "trainer.train()", source), "plain")
     assert torch.equal(weights(start_dense(source)), weights(plain))
-    return check_restarts(source, epoch=2)["trainer"].model
+    return check_restarts(source, trainer_saving_at, signal_at=1, epoch=2)["trainer"].model
 
 
 def text_data(_):
@@ -237,12 +257,19 @@ def trl_sft(source):
 def accelerate_loop(source):
     if dist.is_initialized():
         dist.destroy_process_group()  # Accelerate chooses another backend name than Lightning
-    check_compressed(check_restarts(source)["method"])
+    check_compressed(check_restarts(source, task_saving_at, epoch=EPOCH)["method"])
     assert_close(weights(start_dense(source)), plain_torch())
 
 
+def loop(source):
+    def saving_at(source, step):
+        return source.replace("== 0 or stop", f"== 0 or step == {step}")
+
+    check_restarts(source.replace("128_000", "192"), saving_at)
+
+
 def ddp_loop(source):
-    check_compressed(check_restarts(source)["method"])
+    check_compressed(check_restarts(source, task_saving_at, epoch=EPOCH)["method"])
     assert_close(weights(start_dense(source)), plain_torch())
 
 
@@ -252,13 +279,13 @@ def custom_compressor(source):
 
 
 def fabric_loop(source):
-    check_compressed(check_restarts(source)["method"])
+    check_compressed(check_restarts(source, task_saving_at, epoch=EPOCH)["method"])
     averaging = source.replace('"lean_diloco"', "mt.LocalSGD(every=4)")
     assert_close(weights(start(averaging, "dense")), plain_torch(every=4))
 
 
 def fsdp2(source):
-    check_compressed(check_restarts(source, shards=2)["method"])
+    check_compressed(check_restarts(source, task_saving_at, epoch=EPOCH, shards=2)["method"])
     start_dense(source)
     expected = plain_torch()
     if comm.rank == 0:
@@ -270,16 +297,15 @@ def fsdp2(source):
 
 
 def hsdp_dcp(source):
-    whole = check_signal(source, loop_saving_at, signal_at=4)
+    whole = check_restarts(source, loop_saving_at, signal_at=4, shards=2)
     check_compressed(whole["method"])
 
 
 def muon_diloco(source):
-    task = PROGRAMS["task"]
-    check_signal(source.replace("from task import batches, loss_of, net", task), loop_saving_at)
+    check_restarts(source, task_saving_at)
     # With fixed settings and no rounding, the rounds have a short formula.
     uncompressed = source.replace('"lean_diloco"', '"one_bit_diloco", compressor={"*": None}')
-    trained, sampler = weights(start(uncompressed, "whole")), mt.Sampler(512, 16)
+    trained, sampler = weights(start(uncompressed, "dense")), mt.Sampler(512, 16)
     order = [list(map(int, batch)) for _ in range(2) for batch in sampler]
     tasks, center = [new_task() for _ in range(comm.size)], flat(new_task().net.parameters())
     for task in tasks:
@@ -325,7 +351,8 @@ def lightning_trainer(source):
             alone |= {local_rank: "0", local_size: "1"}
     host = mock.patch("socket.gethostname", return_value=f"127.0.0.{comm.rank + 1}")
     with host, mock.patch.dict(os.environ, alone):
-        trainer, dense = check_restarts(source)["trainer"], start_dense(source)
+        trainer = check_restarts(source, module_saving_at, epoch=EPOCH)["trainer"]
+        dense = start_dense(source)
     assert (trainer.num_nodes, trainer.num_devices, trainer.node_rank) == (comm.size, 1, comm.rank)
     check_compressed(trainer.strategy.method)
     assert_close(weights(dense), plain_torch(order=lightning_batches()))
@@ -362,15 +389,15 @@ def lightning_hsdp(source):
 
 
 def lightning_cli(source):
-    whole = check_signal(source, module_saving_at, start_configured)
+    whole = check_restarts(source, module_saving_at, start_configured)
     synchronizer = whole["trainer"].strategy.synchronizer
     assert synchronizer == mt.LeanDiLoCo(overlap=True)
 
 
 def lightning_hydra(source):
-    whole = check_signal(source, module_saving_at, start_configured)
+    whole = check_restarts(source, module_saving_at, start_configured)
     check_compressed(whole["trainer"].strategy.method)
-    assert len(list(Path("stopped/runs/small").glob("rank-*.log"))) == comm.size
+    assert len(list(Path("resumed/runs/small").glob("rank-*.log"))) == comm.size
 
 
 def tensorboard_logging(source):
@@ -380,22 +407,47 @@ def tensorboard_logging(source):
         log = EventAccumulator(f"{folder}/board/events", purge_orphaned_data=purge).Reload()
         return [(event.step, event.value) for event in log.Scalars(tag)]
 
-    optimizer = check_restarts(source)["optimizer"]
+    optimizer = check_restarts(source, loop_saving_at, epoch=EPOCH)["optimizer"]
     assert len(os.listdir("whole/board/events")) == 1
     for tag in "loss", "sent_bytes":
         assert logged("resumed", tag) == logged("whole", tag) != logged("resumed", tag, purge=False)
         assert [step for step, _ in logged("resumed", tag)] == list(range(1, 2 * EPOCH + 1))
     assert sum(value for _, value in logged("resumed", "sent_bytes")) == optimizer.traffic.sent
     check_compressed(optimizer)
-    check_signal(source, loop_saving_at)
     assert_close(weights(start_dense(source)), plain_torch())
+
+
+def trl_lora(source):
+    """`resume_from_checkpoint=None` resumes only in an automatic restart."""
+    starts = Counter()
+
+    def start_in_job(source, folder, **options):
+        restarts = str(starts[folder])
+        starts[folder] += 1
+        with mock.patch.dict(os.environ, SLURM_JOB_ID="1", SLURM_RESTART_COUNT=restarts):
+            return start(source, folder, **options)
+
+    check_restarts(source, trainer_saving_at, start_in_job, signal_at=1)
+
+
+def hydra_template(source):
+    def saving_at(source, step):
+        return source.replace("def training_step", saving_hook(step))
+
+    source = source.replace("PORTED", str(PORTED))
+    whole = check_restarts(source, saving_at, start_configured)
+    assert whole["trainer"].checkpoint_callback.best_model_score is not None
+
+
+def diffusion_ema(source):
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    check_compressed(check_restarts(source, loop_saving_at)["method"])
 
 
 def check(name):
     """Check an example with the function of the same name."""
-    with alarms() as texts:
-        globals()[name](PROGRAMS[name])
-    assert not texts, texts
+    globals()[name](PROGRAMS[name])
 
 
 if __name__ == "__main__":

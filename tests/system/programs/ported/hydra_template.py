@@ -1,0 +1,67 @@
+"""A program in the manner of lightning-hydra-template: its YAML file creates every object."""
+
+import hydra
+import lightning
+from torch.utils.data import DataLoader, Subset
+
+from task import dataset, loss_of
+
+
+class Data(lightning.LightningDataModule):
+    def __init__(self, batch_size):
+        super().__init__()
+        self.save_hyperparameters(logger=False)
+
+    def train_dataloader(self):
+        return DataLoader(Subset(dataset, range(448)), self.hparams.batch_size, shuffle=True)
+
+    def val_dataloader(self):
+        return DataLoader(Subset(dataset, range(448, 512)), self.hparams.batch_size)
+
+    test_dataloader = val_dataloader
+
+
+class Module(lightning.LightningModule):
+    """The network, and partials for the optimizer and its scheduler, are hyperparameters."""
+
+    def __init__(self, net, optimizer, scheduler):
+        super().__init__()
+        self.save_hyperparameters(logger=False)
+        self.net = net
+
+    def loss(self, batch, stage):
+        loss = loss_of(self.net(batch[0]), batch[1])
+        self.log(f"{stage}/loss", loss, on_step=False, on_epoch=True, sync_dist=True)
+        return loss
+
+    def training_step(self, batch):
+        return self.loss(batch, "train")
+
+    def validation_step(self, batch):
+        self.loss(batch, "val")
+
+    def test_step(self, batch):
+        self.loss(batch, "test")
+
+    def on_train_epoch_end(self):
+        self.print(f"epoch {self.current_epoch} is done")
+
+    def configure_optimizers(self):
+        optimizer = self.hparams.optimizer(params=self.parameters())
+        schedule = {"scheduler": self.hparams.scheduler(optimizer), "monitor": "val/loss"}
+        return {"optimizer": optimizer, "lr_scheduler": schedule}
+
+
+@hydra.main(config_path="PORTED", config_name="hydra_template", version_base="1.3")
+def main(config):
+    global trainer
+    lightning.seed_everything(0, workers=True)
+    module = Module(**hydra.utils.instantiate(config.model))
+    data = Data(config.batch_size)
+    trainer = hydra.utils.instantiate(config.trainer, _convert_="all")
+    trainer.fit(module, datamodule=data, ckpt_path=config.ckpt_path, weights_only=False)
+    best = trainer.checkpoint_callback.best_model_path
+    trainer.test(module, datamodule=data, ckpt_path=best, weights_only=False)
+
+
+main()
