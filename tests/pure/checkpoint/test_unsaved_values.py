@@ -133,3 +133,19 @@ def test_that_check_starts_no_loader_and_passes_what_has_no_state_yet(checkpoint
     before = torch.get_rng_state()
     checkpoints.load(model, sgd(model), data=loader, state={"late": late, "holder": holder})
     assert not caplog.messages and torch.equal(torch.get_rng_state(), before)
+
+
+def test_loading_only_a_model_needs_neither_other_ranks_nor_a_writable_directory(
+    tmp_path, caplog, monkeypatch
+):
+    def refuse(*_):
+        raise PermissionError(13, "Permission denied")
+
+    model = nn.Linear(1, 1)
+    mt.Checkpoints(tmp_path / "saved").save(1, model, sgd(model))
+    (tmp_path / "empty").mkdir()
+    monkeypatch.setattr("mpitrain.checkpoint.checkpoints.in_job", lambda: (0, 2))
+    monkeypatch.setattr("mpitrain.checkpoint.storage.directory.Directory.prepare", refuse)
+    assert mt.Checkpoints(tmp_path / "saved").load(model) == 1 and not caplog.text
+    mt.Checkpoints(tmp_path / "empty").load(model, sgd(model))
+    assert "works alone" in caplog.text and "only load() will work" in caplog.text
