@@ -70,7 +70,7 @@ class Checkpoints:
 
     Attributes:
         skipped (list): `(name, reason)` of each damaged checkpoint that the last `load` skipped.
-        waited (float): Seconds spent waiting for earlier saves.
+        waited (float): Seconds spent waiting for earlier saves; if it grows, save less often.
 
     Raises:
         UsageError: If the directory cannot be created or is not visible to every rank, or if a node
@@ -157,10 +157,9 @@ class Checkpoints:
         steps.note_step(step)
         scheduler, state = per_rank.with_schedulers(scheduler, state)
         self._prepare(model, state)
-        self._warn_if_alone()
         optimizer = names.as_one_optimizer(optimizer)
         begun = time.monotonic()
-        self._finish(step)
+        self._finish()
         if self._directory.read_only:
             self._choose_writers(required=True)
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
@@ -275,9 +274,7 @@ class Checkpoints:
         scheduler, state = per_rank.with_schedulers(scheduler, state)
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
                  "data": data, "extra": extra, "state": state}
-        self._prepare(model, state)
-        if is_resume(parts):
-            self._warn_if_alone()
+        self._prepare(model, state, is_training=is_resume(parts))
         self._finish()
         self.skipped = []
         training = TrainingState(parts, self._streams)
@@ -370,7 +367,7 @@ class Checkpoints:
                 self._pruner.trust(index.name, verified=True)
         self._directory.record("loaded", index.name, ranks=self._comm.size, **details)
 
-    def _prepare(self, model, state):
+    def _prepare(self, model, state, is_training=True):
         """Reshard the model, and join the other ranks of torch if the arguments need them."""
         reshard(model)
         self._claims.me["rank"] = ranks.own_rank()
@@ -378,10 +375,8 @@ class Checkpoints:
             self._finish()
             self._comm, self._may_join = comm_of(), False
             self._choose_writers()
-
-    def _warn_if_alone(self):
         rank, size = in_job()
-        if self._may_join and size > 1 and rank < 2 and not self._warned_of_alone:
+        if is_training and self._may_join and size > 1 and rank < 2 and not self._warned_of_alone:
             self._warned_of_alone = True
             log_result(LOG, "rank %d of %d works alone, so a checkpoint in %s holds the state and "
                        "random generators of one rank only; %s", rank, size,
@@ -465,7 +460,7 @@ class Checkpoints:
         self._continue_at(step)
         return task.final
 
-    def _finish(self, step=None):
+    def _finish(self):
         """Wait for what is under way, if anything is; raise a save's error on all ranks."""
         with self._comm.announce("removing old checkpoints"):
             self._removal.wait()
@@ -480,9 +475,8 @@ class Checkpoints:
         self._background.settle()
         seconds = time.monotonic() - begun
         self.waited += seconds
-        if step is not None and seconds > SLOW and self._comm.rank == 0:
-            LOG.info("the save of step %d waited %.1f s for that of step %d", step, seconds,
-                     task.step)
+        if seconds > SLOW:
+            LOG.info("waited %.1f s for the save of step %d", seconds, task.step)
         error = next((reply for reply in replies if reply), None)
         if error:
             if self._comm.rank == 0:

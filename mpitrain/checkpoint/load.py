@@ -71,11 +71,6 @@ def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambd
                 LOG.warning("skipping a damaged checkpoint: %s", error)
                 directory.record("damaged", name, why=str(error))
             continue
-        if comm.rank == 0 and (highest := max(candidates))[1] in abandoned:
-            LOG.info("loading step %d; the run was set back after it had saved step %d", step,
-                     highest[0])
-        if comm.rank == 0:
-            directory.warn_if_behind(step, LOG.info)  # the run may be in progress
         return index
     if index := newer(-1):
         return index
@@ -123,7 +118,7 @@ def check(reader, parts, own=(), comm=None):
         for part, value in parts.items():
             if value is not None and (part != "state" or value):
                 _check_part(reader, part, parts, comm)
-        names.check_owners(reader.document("owners") or {}, parts, warn=not (comm and comm.rank))
+        names.check_owners(reader.document("owners") or {}, parts)
         _check_generators(reader)
         streams.check(reader, dict(own), comm.rank if comm else 0)
     except Mismatch as error:
@@ -276,10 +271,10 @@ def _apply(comm, reader, parts, own):
             parts["extra"].update(extra)
     if is_resume(parts):
         _restore_generators(comm, reader, own)
-    if comm.rank == 0 and (batch := getattr(parts["data"], "global_batch", None)):
-        before = (reader.document("owners") or {}).get("global_batch", batch)
-        if before != batch:
-            LOG.info("the global batch was %s and is %s", before, batch)
+    batch = getattr(parts["data"], "global_batch", None)
+    before = (reader.document("owners") or {}).get("global_batch", batch)
+    if batch and batch != before:
+        LOG.info("the global batch was %s and is %s", before, batch)
 
 
 def _read_optimizer(reader, optimizer, model):
@@ -369,7 +364,3 @@ def _restore_generators(comm, reader, own=()):
                      reader.index.name, name)
         else:
             stream.restore(state if comm.rank < saved else streams.of_new_rank(name, state, seed))
-    if comm.rank == 0 and comm.size != saved:
-        LOG.info("%s was saved on %d ranks and resumes on %d: tensors and data position are "
-                 "exact, but rounding and random numbers differ from an uninterrupted run",
-                 reader.index.name, saved, comm.size)

@@ -162,17 +162,17 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 is_known = False
             elif fault and is_joined:
                 breaks.append(text)
+        alternative = "" if self._sample_per_file else ", or pass across_files=False"
         if breaks:
-            advice = "list the files in order of time, without gaps"
-            advice += "" if self._sample_per_file else ", or pass across_files=False"
+            advice = f"list the files in order of time, without gaps{alternative}"
             warn(
                 f"{breaks[0]}, and windows join them (break 1 of {len(breaks)}); {advice}",
                 ResultWarning,
             )
         else:
-            self._check_names(list(ends) if is_known else [])
+            self._check_names(list(ends) if is_known else [], alternative)
 
-    def _check_names(self, dated: list[int]) -> None:
+    def _check_names(self, dated: list[int], alternative: str) -> None:
         """Warn if the numbers in the names run backwards. The files `dated` are in order."""
         rows = pairwise(self._row_starts)
         paths = [path for path, (a, b) in zip(self.paths, rows, strict=True) if a < b]
@@ -180,8 +180,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             return  # the coordinate proves the order, or that the names do not tell it
         if joins := find_backward_joins(paths):
             before, after = joins[0]
-            advice = "give a list of the files in order of time"
-            advice += "" if self._sample_per_file else ", or pass across_files=False"
+            advice = f"give a list of the files in order of time{alternative}"
             warn(f"windows continue from {before!r} into {after!r}; {advice}", ResultWarning)
 
     def __len__(self) -> int:

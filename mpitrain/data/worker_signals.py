@@ -94,7 +94,7 @@ def start(loader: Any) -> Iterator[Any]:
 
 def _loader_with_workers(loader: Any) -> Any:
     inner = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
-    return inner if isinstance(inner, DataLoader) and getattr(inner, "num_workers", 0) else None
+    return inner if isinstance(inner, DataLoader) and getattr(inner, "num_workers", None) else None
 
 
 def _has_unprotected_workers(loader: Any) -> bool:

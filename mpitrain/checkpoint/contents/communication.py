@@ -51,7 +51,6 @@ def check(reader, optimizer):
 
 def restore(comm, reader, optimizer):
     """Give `optimizer` what it held on this rank, if the file has it and the optimizer takes it."""
-    saved = reader.index.world_size
     document = reader.document("communication")
     rows = list(document["rows"]) if isinstance(document, dict) else []
     if isinstance(document, dict) and hasattr(optimizer, "resume_plan"):
@@ -62,9 +61,6 @@ def restore(comm, reader, optimizer):
                         "cannot load: to keep it, pass a DistributedOptimizer with the compressor "
                         "and synchronizer of the saved run", reader.index.name, ", ".join(lost))
         return
-    if rows and comm.rank == 0 and comm.size != saved:
-        LOG.info("the error-feedback residuals of %d ranks are spread evenly over %d", saved,
-                 comm.size)
     state = _read(reader, optimizer, lambda stored: row_of(reader, stored, comm.rank, comm.size))
     if state is not None:
         dropped = optimizer.load_communication_state(state)

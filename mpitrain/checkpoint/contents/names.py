@@ -209,15 +209,14 @@ def owner_classes(parts, by_layout=False):
     return {label: kind for label, item in items.items() if (kind := _owner_class(item, by_layout))}
 
 
-def check_owners(saved, parts, warn):
+def check_owners(saved, parts):
     """Raise Mismatch if a class is not that in the document `owners`, unless it looks renamed."""
     for label, kind in owner_classes(parts).items():
         if (was := saved.get("classes", {}).get(label, kind)) == kind:
             continue
         if saved.get("layouts", {}).get(label) != owner_classes(parts, by_layout=True)[label]:
             raise Mismatch(f"{label} was {was} and is {kind}")
-        if warn:
-            LOG.info("%s was %s and is %s; loading it, as its attributes fit", label, was, kind)
+        LOG.info("%s was %s and is %s; loading it, as its attributes fit", label, was, kind)
 
 
 def _owner_class(item, by_layout):

@@ -65,16 +65,16 @@ class Directory:
         """Mark a checkpoint as abandoned, or no longer."""
         self._mark(_marker(name), abandoned)
 
-    def warn_if_behind(self, step, log=LOG.warning):
+    def warn_if_behind(self, step):
         """Warn if this is a shared run that has more rounds than its checkpoint `step`."""
         if not os.path.exists(self.file(SHARED_RUN)):
             return
         names = glob.glob("*", root_dir=self.file("verdicts"))
         rounds = 1 + max(map(int, filter(str.isdecimal, names)), default=-1)
         if rounds > step:
-            log("%s has the weights after %d of the shared run's %d rounds; a job saves the newest "
-                "when it leaves `with run.join(sampler):`", self.file(file_name(step)), step,
-                rounds)
+            LOG.warning("%s has the weights after %d of the shared run's %d rounds; a job saves "
+                        "the newest when it leaves `with run.join(sampler):`",
+                        self.file(file_name(step)), step, rounds)
 
     def _names(self):
         try:

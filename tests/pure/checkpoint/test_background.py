@@ -188,8 +188,7 @@ def test_a_dead_writer_process_is_every_ranks_error_and_the_next_save_works(tmp_
 
 
 @pytest.mark.long
-def test_waiting_for_an_earlier_save_is_counted_and_logged(tmp_path, caplog):
-    caplog.set_level("INFO", "mpitrain")
+def test_waiting_for_an_earlier_save_is_counted(tmp_path):
 
     def program(comm):
         checkpoints = Checkpoints(tmp_path, comm=comm)
@@ -212,7 +211,6 @@ def test_waiting_for_an_earlier_save_is_counted_and_logged(tmp_path, caplog):
         return waited
 
     assert together(1, program)[0] >= 0.5
-    assert "the save of step 3 waited" in caplog.text
 
 
 @pytest.mark.long
