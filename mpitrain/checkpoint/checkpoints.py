@@ -170,9 +170,7 @@ class Checkpoints:
                              "background writer processes have no MPI; use mode='shared'")
         self._is_for_resuming = resumes.is_for_resuming(self._directory.path, optimizer is not None)
         if not blocking and self._can_hand_over(model):
-            pending = self._hand_over(step, parts)
-            self._gather_pieces(parts)
-            return pending
+            return self._hand_over(step, parts)
         name = save_now(self._comm, self._directory, self.mode, step, parts, self._single_writer,
                         lambda path: self._pruner.before_commit(path, file_name(step)))
         self._continue_at(step)
@@ -458,6 +456,7 @@ class Checkpoints:
         on_all(comm, stage, SaveFailed)
         background.submit(task, {**self._options, "claims": [self._claims.me, self._claims.start]})
         self._continue_at(step)
+        self._gather_pieces(parts)
         return task.final
 
     def _finish(self):
