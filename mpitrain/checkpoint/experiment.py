@@ -1,7 +1,8 @@
 """The record of an experiment, by which both adapters judge whether a checkpoint is of this run.
 
 A record is {"values": {name: JSON, see `settings`}, "ranks": their number}. It holds no sample:
-reading one could open a file that the loader's workers would then share.
+reading one could open a file that the loader's workers would then share. `settings` says
+which values have changed, and each setting's `Policy` says what follows from that.
 
 The file `_restart.json` beside a finished run tells whether a later start is an automatic restart
 of the program that finished it. It holds {"requeued": true} if a later stage has stopped for a
@@ -10,6 +11,7 @@ requeue, and otherwise the restart counts and the command line of that program.
 
 from __future__ import annotations
 
+import enum
 import json
 import os
 import re
@@ -17,28 +19,77 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from types import MappingProxyType
+from typing import Any, NamedTuple
 
 import numpy
 import torch
 from torch.utils import data
 
-from mpitrain.checkpoint.settings import UNSET, attribute, differences, digest, plain
-from mpitrain.errors import Mismatch, ResultWarning, UsageError
+from mpitrain.checkpoint.contents.hyperparameters import scheduler_settings
+from mpitrain.checkpoint.settings import (
+    NO_RECORD,
+    UNSET,
+    SettingVerdict,
+    attribute,
+    differences,
+    digest,
+    options_of,
+    plain,
+    summarize,
+)
+from mpitrain.errors import Mismatch, MPITrainUserWarning, ResultWarning, UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils import filesystem
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.user_code import warn
 
-# A changed setting is refused: never; for a finished run; for a finished run in a sweep only, since
-# a search finds other optimizer options in each start; for any checkpoint in the run's directory.
-OTHER, TRAINING, RESTORED, NAME = range(4)
+LOG = get_logger(__name__)
 MAIN_OPTIONS = {f"optimizer.{name}" for name in ("lr", "weight_decay", "momentum", "betas")}
 RESTART = "_restart.json"  # Trainer does not upload a file of this name
-NOT_OPTIONS = {"params", "param_names", "initial_lr", "fused", "foreach", "capturable"}
+COMMAND_LINE = "the command line"  # the names of its options end with this
 INDEX_LISTS = (list, tuple, range, numpy.ndarray, torch.Tensor)
-SHOWN = 20  # differences in a message
 _results: Counter[str] = Counter()  # calls of `train` or `fit` that have returned, by directory
+
+
+class Refused(enum.IntEnum):
+    """When a finished run refuses a change. Each level includes the cases of the lower ones."""
+
+    ALWAYS = 3
+    IN_SWEEP = 2  # with new values on the command line, or in the process that finished the run
+    IF_NAMED = 1  # with `experiment=`
+    NEVER = 0
+
+
+class OnResume(enum.Enum):
+    """What becomes of a change if training continues."""
+
+    APPLIES = enum.auto()
+    OVERRIDDEN = enum.auto()  # by the checkpoint
+    MIXES = enum.auto()  # the weights or the position belong to other data or another model
+    REFUSED = enum.auto()  # unless the program has named a checkpoint of another directory
+
+
+class Policy(NamedTuple):
+    """What follows if a setting has changed."""
+
+    refused: Refused = Refused.NEVER
+    on_resume: OnResume = OnResume.APPLIES
+    scales: bool = False  # it may follow the number of ranks, and is then not refused
+    per_rank: bool = False  # it describes one rank, so it is unknown on another number of ranks
+
+
+class Change(NamedTuple):
+    """A known difference from the saved run."""
+
+    text: str
+    policy: Policy
+    setting: str = ""
+
+    def __str__(self) -> str:
+        return self.text
 
 
 def check_name(experiment: Any) -> str:
@@ -98,46 +149,51 @@ class Experiment:
     """The settings of this start. `name` is the program's `experiment`. Local."""
 
     def __init__(self, name: Any, model: torch.nn.Module, ranks: int) -> None:
-        self.record: dict[str, Any] = {"values": {"experiment": check_name(name)}, "ranks": ranks}
-        self.kinds = {"experiment": NAME}
-        self._scaled: set[str] = set()
-        self._lenient: set[str] = set()
-        self._named = name is not None
+        self.record: dict[str, Any] = {"values": {}, "ranks": ranks}
+        self._policies: dict[str, Policy] = {}
+        self._is_named = name is not None
+        self.add({"experiment": check_name(name)}, Refused.ALWAYS, OnResume.REFUSED)
         trains = bytes(param.requires_grad for param in model.parameters())
         summary = f"{sum(trains)} of {len(trains)} (digest {digest(trains)})"
-        self.add(TRAINING, {"the set of trainable parameters": summary}, lenient=True)
-        self.add(OTHER, _command_line())
+        self.add({"the set of trainable parameters": summary}, Refused.IF_NAMED)
+        self.add(_command_line())
 
     def add(
-        self, kind: int, values: Mapping[str, Any], scaled: bool = False, lenient: bool = False
+        self,
+        values: Mapping[str, Any],
+        refused: Refused = Refused.NEVER,
+        on_resume: OnResume = OnResume.APPLIES,
+        *,
+        scales: bool = False,
+        per_rank: bool = False,
     ) -> None:
-        """Add settings. `scaled` ones only warn on another number of ranks.
-
-        `lenient` ones only warn without `experiment=`: released programs may change them.
-        """
+        """Add settings. The other arguments are their `Policy`."""
         self.record["values"].update(plain(values))
-        self.kinds.update(dict.fromkeys(values, kind))
-        self._scaled.update(values if scaled else ())
-        self._lenient.update(values if lenient and not self._named else ())
+        self._policies.update(dict.fromkeys(values, Policy(refused, on_resume, scales, per_rank)))
 
-    def add_optimizers(self, optimizers: Sequence[Any]) -> None:
-        self.add(TRAINING, {"optimizers": [type(each).__name__ for each in optimizers]})
-        for name, value in options_of(optimizers).items():
-            self.add(RESTORED, {name: value}, scaled=True, lenient=name not in MAIN_OPTIONS)
+    def add_optimizers(self, optimizers: Sequence[Any], ignore: tuple[str, ...] = ()) -> None:
+        """Add their classes and options, except the options that are named in `ignore`."""
+        self.add({"optimizers": [type(each).__name__ for each in optimizers]}, Refused.ALWAYS)
+        options = {name: x for name, x in options_of(optimizers).items() if name not in ignore}
+        for name, value in options.items():
+            refused = Refused.IN_SWEEP if name in MAIN_OPTIONS else Refused.IF_NAMED
+            self.add({name: value}, refused, OnResume.OVERRIDDEN, scales=True)
 
-    def add_schedulers(self, schedulers: Sequence[Any], lenient: bool = False) -> None:
-        self.add(TRAINING, {"schedulers": [type(x).__name__ for x in schedulers]}, lenient=lenient)
-        states = [getattr(each, "__dict__", {}).items() for each in schedulers]
-        numbers = [{key: x for key, x in items if type(x) in (int, float)} for items in states]
-        self.add(OTHER, {"scheduler": numbers})  # they often follow the length of the run
+    def add_schedulers(self, schedulers: Sequence[Any], refused: Refused) -> None:
+        """Add their classes, which are `refused`, and their settings."""
+        self.add({"schedulers": [type(each).__name__ for each in schedulers]}, refused)
+        self.add(schedules_of(schedulers), Refused.NEVER, OnResume.OVERRIDDEN)
 
     def add_data(self, name: str, length: int | None, parts: Sequence[Any]) -> None:
         """Add a dataset's length, and the indices in `parts`: itself and its samplers."""
-        if length is not None:  # it may be one rank's shard
-            self.add(TRAINING, {f"the length of {name}": length}, scaled=True)
-        own, sampled = list(_indices(parts[0])), [x for part in parts[1:] for x in _indices(part)]
-        values = {f"the digest of {name}'s indices": own + sampled}
-        self.add(TRAINING, values, scaled=True, lenient=bool(sampled or not own))
+        if length is not None:
+            lengths = {f"the length of {name}": length}
+            self.add(lengths, Refused.ALWAYS, OnResume.MIXES, per_rank=True)
+        own = list(_indices(parts[0]))
+        sampled = [indices for part in parts[1:] for indices in _indices(part)]
+        refused = Refused.ALWAYS if own and not sampled else Refused.IF_NAMED
+        digests = {f"the digest of {name}'s indices": own + sampled}
+        self.add(digests, refused, OnResume.MIXES, per_rank=True)
 
     def judge(
         self,
@@ -148,10 +204,11 @@ class Experiment:
         finished: bool,
         automatic: bool,
         remedy: str,
-        known: Sequence[tuple[int, str]] = (),
+        excess: Sequence[Change] = (),
         replaceable: bool = False,
+        in_effect: Mapping[str, Any] = MappingProxyType({}),
     ) -> None:
-        """Raise Mismatch if the checkpoint is of another experiment; warn once of other changes.
+        """Raise Mismatch if the checkpoint is of another experiment, or warn of harmful changes.
 
         Args:
             saved: The record of the checkpoint at `path`, or None.
@@ -159,61 +216,92 @@ class Experiment:
             finished: Whether nothing would be trained.
             automatic: False if the program has named the checkpoint, and so wants its state.
             remedy: How to start a new experiment.
-            known: Further differences, as (kind, phrase).
+            excess: How a finished run is longer than this start asks for.
             replaceable: Whether the caller answers Mismatch by training anew, which is harmless.
+            in_effect: The settings of optimizers and schedulers after the load, if it is done.
         """
-        found = [*self._compare(saved, replaceable), *known]
-        own = automatic or Path(os.path.realpath(path)).is_relative_to(os.path.realpath(directory))
-        if (count := _results[os.path.realpath(directory)]) and (own or finished):
-            # With the count, Python's filter of repeated warnings lets each fold's through.
-            text = f"this process has already finished that run (this is its start {count + 1})"
-            found.insert(0, (OTHER, f"{text}, and each experiment needs its own directory"))
-        if not found:
-            return
-        found.sort(key=lambda pair: -pair[0])
-        worst, phrases = found[0][0], [phrase for _, phrase in found]
-        if len(phrases) > SHOWN:
-            phrases[SHOWN:] = [f"and {len(phrases) - SHOWN} more"]
-        effect = "Resuming keeps its weights and its optimizer's options"
-        effect = "That run has ended, so nothing is trained" if finished else effect
-        text = f"{str(path)!r} may be of another experiment: {'; '.join(phrases)}. {effect}"
-        text += f"; for a new experiment, {remedy}"
-        is_sweep = count or self._has_other_command(saved)
-        tolerated = {OTHER} if is_sweep or replaceable else {OTHER, RESTORED}
-        differs = any(kind not in tolerated for kind, _ in found)
-        if (finished and differs and not is_restart(directory)) or (own and worst == NAME):
-            raise Mismatch(text)
-        warn(f"{text}. A different experiment= makes a shared directory an error", ResultWarning)
+        saved = saved or {"values": {}, "ranks": None}
+        recorded = _recorded_values(saved)
+        changes = self._find_changes(recorded, is_resized=saved["ranks"] != self.record["ranks"])
+        path, directory = str(path), os.path.realpath(directory)
+        advice = f"for a new experiment, {remedy}"
+        is_own = automatic or Path(os.path.realpath(path)).is_relative_to(directory)
+        if is_own and any(change.policy.on_resume is OnResume.REFUSED for change in changes):
+            raise Mismatch(f"{path!r} is of another experiment: {summarize(changes)}; {advice}")
+        if finished:
+            lowest = self._lowest_refused(recorded, directory, replaceable)
+            _judge_finished([*excess, *changes], lowest, path, directory, advice)
+        elif harmful := [x for x in changes if self._harms_resume(x, automatic, in_effect)]:
+            warn(
+                f"resuming from {path!r}, although {summarize(harmful)}. The checkpoint's weights, "
+                "data position, optimizer options and schedule apply. Undo the change, or assign a "
+                f"new rate or schedule when training starts; {advice}"
+            )
 
-    def _has_other_command(self, saved: Any) -> bool:
-        old = (saved or {}).get("values")
-        return old is not None and not _command_line().items() <= old.items()
+    def _find_changes(self, recorded: dict[str, Any], is_resized: bool) -> list[Change]:
+        """Return what is known to have changed. Log the unknown too."""
+        current = self.record["values"]
+        if COMMAND_LINE in recorded:  # it is recorded whole, so a missing option was not given
+            options = {name: UNSET for name in recorded | current if name.endswith(COMMAND_LINE)}
+            recorded, current = options | recorded, options | current
+        changes = []
+        for name, value in current.items():
+            policy, old = self._policies.get(name, Policy()), recorded.get(name, NO_RECORD)
+            if is_resized and policy.per_rank:
+                old = NO_RECORD
+            if is_resized and policy.scales:
+                policy = policy._replace(refused=Refused.NEVER)
+            for difference in differences(old, value, name):
+                LOG.info("compared with the checkpoint, %s", difference)
+                if difference.verdict is SettingVerdict.CHANGED:
+                    changes.append(Change(str(difference), policy, name))
+        return changes
 
-    def _compare(self, saved: Any, replaceable: bool) -> Iterator[tuple[int, str]]:
-        if not saved:
-            yield OTHER, "it records no settings"
-            return
-        old, new = saved.get("values"), self.record["values"]
-        if old is None:
-            old = _upgrade(saved)
-            old = {name: old[name] for name in new if name in old}
-            new = {name: new[name] for name in old}
-            yield OTHER, "an older release has recorded only some of its settings"
-        resized = saved["ranks"] != self.record["ranks"]
-        for name in new | old:
-            strict = name in old and name in new and not (resized and name in self._scaled)
-            strict &= replaceable or name not in self._lenient
-            for differs, phrase in differences(old.get(name, UNSET), new.get(name, UNSET), name):
-                yield self.kinds[name] if differs and strict else OTHER, phrase
+    def _lowest_refused(
+        self, recorded: dict[str, Any], directory: str, replaceable: bool
+    ) -> Refused:
+        """Return from which level on a finished run refuses the changes of this start."""
+        if self._is_named or replaceable:
+            return Refused.IF_NAMED
+        is_same_command = _command_line().items() <= recorded.items()
+        has_new_values = COMMAND_LINE in recorded and not is_same_command
+        return Refused.IN_SWEEP if has_new_values or _results[directory] else Refused.ALWAYS
+
+    def _harms_resume(self, change: Change, automatic: bool, in_effect: Mapping[str, Any]) -> bool:
+        if change.policy.on_resume is OnResume.OVERRIDDEN:
+            return bool(in_effect.get(change.setting) != self.record["values"][change.setting])
+        return automatic and change.policy.on_resume is OnResume.MIXES
 
 
-def options_of(optimizers: Sequence[Any]) -> dict[str, Any]:
-    """Return each option's values by group, with the rate before its scheduler."""
-    groups = [dict(group) for optimizer in optimizers for group in optimizer.param_groups]
-    for group in groups:
-        group["lr"] = group.get("initial_lr", group.get("lr"))
-    names = {name: None for group in groups for name in group if name not in NOT_OPTIONS}
-    return {f"optimizer.{name}": plain([group.get(name) for group in groups]) for name in names}
+def _judge_finished(
+    changes: list[Change], lowest_refused: Refused, path: str, directory: str, advice: str
+) -> None:
+    """Refuse or warn of changes, because this start returns the old model."""
+    changes = sorted(changes, key=attrgetter("policy.refused"), reverse=True)
+    restarted, earlier_calls = is_restart(directory), _results[directory]
+    if restarted:  # the minor ones may hold the job's id or its scratch folder
+        changes = [change for change in changes if change.policy.refused > Refused.NEVER]
+    if earlier_calls:  # the number lets each fold's warning through Python's filter of repeats
+        text = f"this process has already finished that run (this is its start {earlier_calls + 1})"
+        changes.append(Change(f"{text}, and each experiment needs its own directory", Policy()))
+    if not changes:
+        return
+    text = f"{path!r} may be of another experiment: {summarize(changes)}"
+    text += f". That run has ended, so nothing is trained; {advice}"
+    highest = Refused.NEVER if restarted else changes[0].policy.refused
+    if highest >= lowest_refused:
+        raise Mismatch(text)
+    is_wrong_model = highest > Refused.NEVER or earlier_calls
+    warn(text, ResultWarning if is_wrong_model else MPITrainUserWarning)
+
+
+def schedules_of(schedulers: Sequence[Any]) -> dict[str, Any]:
+    """Return the settings of the schedulers by name."""
+    return {
+        f"scheduler {index} ({type(scheduler).__name__}){name}": value
+        for index, scheduler in enumerate(schedulers)
+        for name, value in scheduler_settings(scheduler).items()
+    }
 
 
 def _indices(part: Any) -> Iterator[Any]:
@@ -237,10 +325,10 @@ def _indices(part: Any) -> Iterator[Any]:
 def _command_line() -> dict[str, Any]:
     """Return the words of the command line by the option that they follow."""
     found: dict[str, Any] = {}
-    words = found["the command line"] = []
+    words = found[COMMAND_LINE] = []
     for word in [*map(os.path.basename, sys.argv[:1]), *sys.argv[1:]]:
         if option := re.match(r"--[\w.-]+$|-[a-zA-Z]$|[\w.+/-]+=(?=[^=])", word):
-            words = found.setdefault(f"{option[0].rstrip('=')} on the command line", [])
+            words = found.setdefault(f"{option[0].rstrip('=')} on {COMMAND_LINE}", [])
             word = word[option.end() :]
         if re.fullmatch(r"[\d.e+-]+", word):
             words.append(word)
@@ -249,8 +337,20 @@ def _command_line() -> dict[str, Any]:
     return {name: " ".join(words) or "(given)" for name, words in found.items()}
 
 
-def _upgrade(saved: Any) -> dict[str, Any]:
-    """Return the values of a record of release f4c27bb under today's names."""
+def _recorded_values(saved: Any) -> dict[str, Any]:
+    """Return the values of any release's record under today's names."""
+    if "values" not in saved:
+        return _values_of_f4c27bb(saved)
+    values = dict(saved["values"])
+    # Releases ee8f207 and af840808 have recorded each scheduler's numbers in one list.
+    with suppress(TypeError, AttributeError):  # the program's own argument may have that name
+        schedulers = zip(values.get("schedulers", ()), values.get("scheduler", ()), strict=False)
+        for index, (class_name, numbers) in enumerate(schedulers):
+            values |= {f"scheduler {index} ({class_name}).{key}": x for key, x in numbers.items()}
+    return values
+
+
+def _values_of_f4c27bb(saved: Any) -> dict[str, Any]:
     values = dict(saved["arguments"])
     values |= {f"config.{name}": value for name, value in values.items()}
     for name in ("lr", "weight_decay", "momentum", "betas"):

@@ -1,4 +1,16 @@
-"""Turns a program's settings into JSON values without running its code, and compares them."""
+"""Compares the settings of a program with those of an earlier start.
+
+One rule serves `Checkpoints`, the framework adapters and shared runs. The value that the program
+had at its start is compared with the value that the earlier start has recorded. Values that
+training has reached since then are no settings. There are three verdicts:
+
+    EQUAL    Both values are the same.
+    CHANGED  Both values are known, and differ. Only this can justify a warning or a refusal.
+    UNKNOWN  There is no record, or the value is an object that JSON cannot describe. This is
+             logged, and the load restores what torch would.
+
+Values are recorded as JSON, without running the program's code.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +18,104 @@ import dataclasses
 import enum
 import hashlib
 import math
+import re
 import sys
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from inspect import getattr_static
 from pathlib import PosixPath
 from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy
 import torch
 
 CLASS = "$class"  # an object is {CLASS: its class's name, "value": ...}; without a value if unknown
-UNSET = "(not set)"
+UNSET = "(not set)"  # a key that a recorded dict lacks
+NO_RECORD: Any = object()  # a setting that the earlier start has not recorded
+NOT_OPTIONS = {"params", "param_names", "initial_lr", "fused", "foreach", "capturable"}
+SHOWN = 20  # differences in a message
+DIGEST = re.compile(r"'[0-9a-f]{16}'|text #[0-9a-f]{6}")  # of a tensor, or of a command's word
+
+
+class SettingVerdict(enum.IntEnum):
+    """A setting has the highest verdict of its parts."""
+
+    EQUAL = 0
+    UNKNOWN = 1
+    CHANGED = 2
+
+
+class Difference(NamedTuple):
+    """A setting, or a part of one, that is not known to be equal."""
+
+    name: str
+    verdict: SettingVerdict
+    recorded: Any
+    current: Any
+
+    def __str__(self) -> str:
+        if self.verdict is SettingVerdict.UNKNOWN:
+            return f"{self.name} has no record, or cannot be compared"
+        text = f"{self.name} was {self.recorded!r:.100} and is {self.current!r:.100}"
+        return f"{self.name} has changed" if DIGEST.search(text) else text
+
+
+def compare(recorded: Any, current: Any) -> SettingVerdict:
+    """Return the verdict on a whole setting. Both values are results of `plain`."""
+    return max(
+        (each.verdict for each in differences(recorded, current)), default=SettingVerdict.EQUAL
+    )
+
+
+def differences(recorded: Any, current: Any, name: str = "") -> Iterator[Difference]:
+    """Yield the parts of a setting that are changed or unknown."""
+    if recorded is NO_RECORD or _is_same_opaque_class(recorded, current):
+        yield Difference(name, SettingVerdict.UNKNOWN, recorded, current)
+        return
+    old, new = _without_class(recorded), _without_class(current)
+    if isinstance(old, dict) and isinstance(new, dict) and old.keys() & new.keys():
+        for key in old | new:
+            yield from differences(old.get(key, UNSET), new.get(key, UNSET), f"{name}.{key}")
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        for index, pair in enumerate(zip(old, new, strict=True)):
+            yield from differences(*pair, f"{name}[{index}]" if len(new) > 1 else name)
+    elif old != new:
+        yield Difference(name, SettingVerdict.CHANGED, old, new)
+
+
+def _is_same_opaque_class(recorded: Any, current: Any) -> bool:
+    if isinstance(current, dict) and CLASS in current:
+        return recorded in ({CLASS: current[CLASS]}, current[CLASS])  # f4c27bb stored the bare name
+    return False
+
+
+def _without_class(value: Any) -> Any:
+    if isinstance(value, dict) and CLASS in value:
+        return value.get("value", value[CLASS])
+    return value
+
+
+def summarize(changes: Sequence[object]) -> str:
+    """Join differences for a message."""
+    phrases = list(map(str, changes[:SHOWN]))
+    if len(changes) > SHOWN:
+        phrases.append(f"and {len(changes) - SHOWN} more")
+    return "; ".join(phrases)
+
+
+def group_options(group: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a parameter group, with the rate before its scheduler."""
+    options = {name: value for name, value in group.items() if name not in NOT_OPTIONS}
+    return options | {"lr": group.get("initial_lr", group.get("lr"))}
+
+
+def options_of(optimizers: Sequence[Any]) -> dict[str, Any]:
+    """Return each option's values by parameter group."""
+    groups = [group_options(group) for each in optimizers for group in each.param_groups]
+    names = {name: None for group in groups for name in group}
+    return {f"optimizer.{name}": plain([group.get(name) for group in groups]) for name in names}
 
 
 def plain(value: Any, parents: tuple[Any, ...] = ()) -> Any:
@@ -82,22 +178,3 @@ def attribute(owner: Any, name: str, default: Any = None) -> Any:
 
 def digest(data: Any) -> str:
     return hashlib.sha256(data).hexdigest()[:16]
-
-
-def differences(old: Any, new: Any, name: str = "") -> Iterator[tuple[bool, str]]:
-    """Yield (whether it is known to differ, a phrase) for each part that is not known as equal."""
-    if isinstance(new, dict) and CLASS in new:
-        if old in ({CLASS: new[CLASS]}, new[CLASS]):  # release f4c27bb stored the bare name
-            yield False, f"{name} (a {new[CLASS]}) cannot be compared"
-            return
-        new = new.get("value", new[CLASS])
-    if isinstance(old, dict) and CLASS in old:
-        old = old.get("value", old[CLASS])
-    if isinstance(old, dict) and isinstance(new, dict) and old.keys() & new.keys():
-        for key in old | new:
-            yield from differences(old.get(key, UNSET), new.get(key, UNSET), f"{name}.{key}")
-    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        for index, pair in enumerate(zip(old, new, strict=True)):
-            yield from differences(*pair, f"{name}[{index}]" if len(new) > 1 else name)
-    elif old != new:
-        yield True, f"{name} was {old!r:.100} and is {new!r:.100}"

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from torch.utils import data
 
-from mpitrain.checkpoint.experiment import INDEX_LISTS, OTHER, TRAINING, Experiment
-from mpitrain.checkpoint.settings import attribute
+from mpitrain.checkpoint.experiment import INDEX_LISTS, Experiment, Refused, schedules_of
+from mpitrain.checkpoint.settings import attribute, options_of
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.optim.options import resolve_method
@@ -21,8 +22,10 @@ from .position import is_builtin
 
 LENGTHS = ("max_epochs", "max_steps", "min_epochs", "min_steps")
 SETTINGS = ("precision", "gradient_clip_val")
-LENIENT_SETTINGS = ("gradient_clip_algorithm", "overfit_batches")
+MINOR_SETTINGS = ("gradient_clip_algorithm", "overfit_batches")
 ASK_LENGTH = (data.DistributedSampler, data.RandomSampler, data.SequentialSampler)  # of the dataset
+RATES = ("optimizer.lr", "optimizer.max_lr", "optimizer.min_lr")
+_searched = WeakKeyDictionary[Any, tuple[str, ...]]()  # by trainer, the options that a Tuner sets
 
 
 def savers(trainer: Any) -> list[callbacks.ModelCheckpoint]:
@@ -44,17 +47,23 @@ def describe(trainer: Any) -> Experiment:
     strategy = trainer.strategy
     experiment = Experiment(strategy.experiment, trainer.lightning_module, trainer.world_size)
     values = dict(resolve_method(strategy.compressor, strategy.synchronizer or "bsp"))
-    experiment.add(TRAINING, values | {name: getattr(trainer, name) for name in SETTINGS})
-    experiment.add(TRAINING, {x: getattr(trainer, x) for x in LENIENT_SETTINGS}, lenient=True)
+    experiment.add(values | {name: getattr(trainer, name) for name in SETTINGS}, Refused.ALWAYS)
+    experiment.add({name: getattr(trainer, name) for name in MINOR_SETTINGS}, Refused.IF_NAMED)
     limit = repr(trainer.limit_train_batches)  # 1 is one batch, and 1.0 all
-    experiment.add(TRAINING, {"limit_train_batches": limit}, scaled=True, lenient=True)
-    experiment.add_optimizers(trainer.optimizers)
-    experiment.add_schedulers([x.scheduler for x in trainer.lr_scheduler_configs])
+    experiment.add({"limit_train_batches": limit}, Refused.IF_NAMED, per_rank=True)
+    if is_tuning(trainer):
+        _searched[trainer] = RATES  # each start may find another rate
+    experiment.add_optimizers(trainer.optimizers, ignore=_searched.get(trainer, ()))
+    experiment.add_schedulers(_schedulers(trainer), Refused.ALWAYS)
     for label, owner in {"module": trainer.lightning_module, "data": trainer.datamodule}.items():
         hparams = getattr(owner, "hparams", {})
         items = dict.items(hparams) if isinstance(hparams, dict) else [("", hparams)]
-        experiment.add(OTHER, {f"{label}.hparams.{key}".rstrip("."): x for key, x in items})
+        experiment.add({f"{label}.hparams.{key}".rstrip("."): x for key, x in items})
     return experiment
+
+
+def _schedulers(trainer: Any) -> list[Any]:
+    return [config.scheduler for config in trainer.lr_scheduler_configs]
 
 
 def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None:
@@ -77,11 +86,12 @@ def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None
             length = sampler.length
         experiment.add_data(name, length, [dataset, sampler])
         order = {key: attribute(sampler, key) for key in ("seed", "shuffle")}
-        experiment.add(OTHER, {f"{name}'s sampler": order})
+        experiment.add({f"{name}'s sampler": order})
         size = attribute(batcher, "batch_size", None)
         sizes.append(size * batches if type(size) is int else f"{batches} batches")
-    experiment.add(TRAINING, {"the global batch size": sizes}, scaled=True, lenient=True)
-    experiment.add(OTHER, {"the steps of an epoch": trainer.num_training_batches / accumulation})
+    experiment.add({"the global batch size": sizes}, Refused.IF_NAMED, scales=True)
+    steps = trainer.num_training_batches / accumulation
+    experiment.add({"the steps of an epoch": steps}, per_rank=True)
 
 
 def judge(trainer: Any, experiment: Experiment, saved: Any, finished: bool, newest: Any) -> None:
@@ -97,6 +107,7 @@ def judge(trainer: Any, experiment: Experiment, saved: Any, finished: bool, newe
                 automatic=trainer.ckpt_path == newest,
                 remedy="use another default_root_dir (save_hyperparameters(ignore=...) leaves out "
                 "values that do not matter)",
+                in_effect=options_of(trainer.optimizers) | schedules_of(_schedulers(trainer)),
             )
     except Mismatch as error:
         refusal = error

@@ -2,15 +2,22 @@
 
 from typing import Any
 
-from mpitrain.checkpoint.experiment import SHOWN, options_of
-from mpitrain.checkpoint.settings import UNSET, differences, plain
+from mpitrain.checkpoint.settings import (
+    NO_RECORD,
+    SettingVerdict,
+    differences,
+    options_of,
+    plain,
+    summarize,
+)
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.shared_run.learner import Learner
+from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import members_of
 from mpitrain.utils.torch_compat import unwrapped_name
-from mpitrain.utils.user_code import warn
 
+LOG = get_logger(__name__)
 BATCH = "global batch"
 ORDER = "length", "seed", "shuffle", "order", "weights", "chunks"  # of `Sampler.state_dict`
 
@@ -40,15 +47,16 @@ def compare(run: dict[str, Any], job: dict[str, Any], directory: str) -> None:
     """Raise Mismatch for a known difference. The learning rate may follow the job's batch."""
     if "model" in run:  # older directories name activation checkpointing
         run = run | {"model": {unwrapped_name(name): x for name, x in run["model"].items()}}
-    known, others = list[str](), list[str]()
-    for name in (name for name in job if name != BATCH):
-        scaled = name == "optimizer.lr" and run.get(BATCH) != job[BATCH]
-        for differs, phrase in differences(run.get(name, UNSET), job[name], name):
-            (known if differs and name in run and not scaled else others).append(phrase)
-    if known:
+    may_differ = {BATCH} if run.get(BATCH) == job[BATCH] else {BATCH, "optimizer.lr"}
+    changed = []
+    for name, value in job.items():
+        for difference in differences(run.get(name, NO_RECORD), value, name):
+            if difference.verdict is SettingVerdict.CHANGED and name not in may_differ:
+                changed.append(difference)
+            else:
+                LOG.info("joining %s: %s", directory, difference)
+    if changed:
         raise Mismatch(
-            f"{directory} holds another run: {'; '.join(known[:SHOWN])}. Use its settings, or give "
+            f"{directory} holds another run: {summarize(changed)}. Use its settings, or give "
             "SharedRun a new directory, and this one as start_from to continue from it"
         )
-    if others:
-        warn(f"this job joins {directory}, although {'; '.join(others[:SHOWN])}")

@@ -15,11 +15,11 @@ from transformers.trainer_utils import has_length
 
 from mpitrain.checkpoint import settings
 from mpitrain.checkpoint.experiment import (
-    NOT_OPTIONS,
-    OTHER,
-    RESTORED,
-    TRAINING,
+    Change,
     Experiment,
+    OnResume,
+    Policy,
+    Refused,
     count_results,
     is_restart,
 )
@@ -28,12 +28,13 @@ from mpitrain.runtime import launch
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.checkpoints import KEY, Saved
 from mpitrain.transformers.internals import GPU_COUNT, MODEL_SOURCE
-from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import is_dtensor
-from mpitrain.utils.log import note
-from mpitrain.utils.user_code import warn
+from mpitrain.utils.log import get_logger, note
 
+LOG = get_logger(__name__)
 OPTIMIZER_ARGUMENTS = ["weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon"]
+DATA_ARGUMENTS = ["seed", "data_seed", "train_sampling_strategy", "dataloader_drop_last"]
 TRAINING_ARGUMENTS = [
     "optim",
     "optim_args",
@@ -44,10 +45,6 @@ TRAINING_ARGUMENTS = [
     "neftune_noise_alpha",
     "bf16",
     "fp16",
-    "seed",
-    "data_seed",
-    "train_sampling_strategy",
-    "dataloader_drop_last",
     "load_best_model_at_end",
     "metric_for_best_model",
     "greater_is_better",
@@ -106,7 +103,7 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
         if final and _has_ended(final, record, automatic):
             if args.save_strategy == "no" and not (saved and _has_ended(saved, record, automatic)):
                 if not is_restart(output_dir):
-                    say(trainer, f'training again in {output_dir}, because of save_strategy="no"')
+                    LOG.info('training again in %s, because of save_strategy="no"', output_dir)
                     return Start(record)
                 newest = None  # the checkpoint of an earlier stop does not protect the result
             saved = final
@@ -116,9 +113,6 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
         saved = newest = checkpoints.read(Path(request))
     if saved is None:
         return Start(record)
-    higher = [old.step for old in found if old.start < saved.start and old.step > saved.step]
-    if higher and automatic:
-        warn(f"ignoring checkpoint-{max(higher)}: {str(saved.folder)!r} was written after it")
     finished = _has_ended(saved, record, automatic)
     try:
         experiment.judge(
@@ -128,13 +122,13 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
             finished=finished,
             automatic=automatic,
             remedy="use another output_dir or resume_from_checkpoint=False",
-            known=_known_differences(saved, record) if finished else (),
+            excess=_excess_length(saved, record),
             replaceable=not newest,
         )
-    except Mismatch as error:
+    except Mismatch:
         if newest:
             raise
-        warn(f"replacing the run, which has no checkpoint: {str(error).partition('. That run')[0]}")
+        LOG.info("replacing the run in %s, which has no checkpoint", output_dir)
         return Start(record)
     return Start(record, saved, finished)
 
@@ -157,18 +151,18 @@ def _has_ended(saved: Saved, record: dict[str, Any], automatic: bool) -> bool:
 
 
 def _may_equal(old: Any, new: Any) -> bool:
-    return not any(differs for differs, _ in settings.differences(old, new))
+    return settings.compare(old, new) is not settings.SettingVerdict.CHANGED
 
 
-def _known_differences(saved: Saved, record: dict[str, Any]) -> list[tuple[int, str]]:
-    """Return why a finished run is not what this start would train."""
+def _excess_length(saved: Saved, record: dict[str, Any]) -> list[Change]:
+    """Return how the saved run is longer than what this start would train."""
     found, old, (steps, epochs) = [], saved.record, record["length"]
+    policy = Policy(Refused.ALWAYS)
     if saved.step > steps > 0:
-        found.append((TRAINING, f"it has {saved.step} steps, more than max_steps={steps}"))
+        found.append(Change(f"it has {saved.step} steps, more than max_steps={steps}", policy))
     if old and min(saved.epoch, old["length"][1]) > epochs > 0:
-        found.append((TRAINING, f"it has {saved.epoch:g} epochs, over num_train_epochs={epochs}"))
-    if old and old["weights"] != record["weights"]:  # as in every start of an unseeded program
-        found.append((OTHER, "the initial weights differ"))
+        text = f"it has {saved.epoch:g} epochs, over num_train_epochs={epochs}"
+        found.append(Change(text, policy))
     return found
 
 
@@ -181,52 +175,65 @@ def _describe(trainer: Trainer, method: Any, name: Any) -> Experiment:
     }
     for key in (*TrainingArguments.__dataclass_fields__, GPU_COUNT, "mixed_precision"):
         own.pop(key, None)
-    experiment.add(OTHER, own | {key: getattr(args, key, None) for key in OTHER_ARGUMENTS})
-    experiment.add(RESTORED, {key: getattr(args, key) for key in OPTIMIZER_ARGUMENTS})
-    experiment.add(RESTORED, {"learning_rate": args.learning_rate}, scaled=True)
+    experiment.add(own | {key: getattr(args, key, None) for key in OTHER_ARGUMENTS})
     values = {key: getattr(args, key, None) for key in TRAINING_ARGUMENTS}
     values["compressor"], values["synchronizer"] = method
     sharded = checkpoints.uses_fsdp2(trainer)  # from the first call of `train` on
     counted = [p for p in model.parameters() if has_mean(p) or (sharded and is_dtensor(p))]
     values["the number of parameters"] = sum(p.numel() for p in counted)
-    experiment.add(TRAINING, values)
-    experiment.add(TRAINING, {"split_batches": trainer.accelerator.split_batches}, lenient=True)
-    experiment.add(TRAINING, {"optim_target_modules": args.optim_target_modules}, lenient=True)
+    experiment.add(values, Refused.ALWAYS)
+    experiment.add({"warmup_steps": args.warmup_steps}, Refused.ALWAYS, scales=True)
+    experiment.add({"optim_target_modules": args.optim_target_modules}, Refused.IF_NAMED)
+    _add_optimizer(experiment, trainer)
+    # Trainer computes its position in the data from these.
+    values = {key: getattr(args, key, None) for key in DATA_ARGUMENTS}
+    experiment.add(values, Refused.ALWAYS, OnResume.MIXES)
+    values = {"split_batches": trainer.accelerator.split_batches}
+    experiment.add(values, Refused.IF_NAMED, OnResume.MIXES)
     batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
-    values = {"the global batch size": batch, "warmup_steps": args.warmup_steps}
-    experiment.add(TRAINING, values, scaled=True)
-    if trainer.optimizer is not None and not trainer.state.global_step:
-        schedulers = [] if trainer.lr_scheduler is None else [trainer.lr_scheduler]
-        experiment.add_optimizers([trainer.optimizer])
-        experiment.add_schedulers(schedulers, lenient=True)
-    elif trainer.optimizer_cls_and_kwargs:
-        cls, options = trainer.optimizer_cls_and_kwargs
-        keys = options.keys() - NOT_OPTIONS - {"model", "optimizer_dict"}
-        experiment.add(TRAINING, {"optimizers": [cls]}, lenient=True)
-        values = {f"optimizer.{key}": options[key] for key in keys}
-        experiment.add(RESTORED, values, scaled=True, lenient=True)
+    experiment.add({"the global batch size": batch}, Refused.ALWAYS, OnResume.MIXES, scales=True)
     experiment.add_data("train_dataset", len(data) if has_length(data) else None, [data])
     for key in ("config", "peft_config"):
-        _add_configuration(experiment, key, getattr(model, key, None), OTHER)
+        _add_configuration(experiment, key, getattr(model, key, None), is_argument=False)
     return experiment
 
 
-def _add_configuration(experiment: Experiment, name: str, value: Any, kind: int) -> None:
+def _add_optimizer(experiment: Experiment, trainer: Trainer) -> None:
+    args, overridden = trainer.args, OnResume.OVERRIDDEN
+    values = {key: getattr(args, key) for key in OPTIMIZER_ARGUMENTS}
+    experiment.add(values, Refused.IN_SWEEP, overridden)
+    experiment.add({"learning_rate": args.learning_rate}, Refused.IN_SWEEP, overridden, scales=True)
+    if trainer.optimizer is not None and not trainer.state.global_step:
+        schedulers = [] if trainer.lr_scheduler is None else [trainer.lr_scheduler]
+        experiment.add_optimizers([trainer.optimizer])
+        experiment.add_schedulers(schedulers, Refused.IF_NAMED)
+    elif trainer.optimizer_cls_and_kwargs:
+        cls, options = trainer.optimizer_cls_and_kwargs
+        keys = options.keys() - settings.NOT_OPTIONS - {"model", "optimizer_dict"}
+        experiment.add({"optimizers": [cls]}, Refused.IF_NAMED)
+        values = {f"optimizer.{key}": options[key] for key in keys}
+        experiment.add(values, Refused.IF_NAMED, overridden, scales=True)
+
+
+def _add_configuration(experiment: Experiment, name: str, value: Any, is_argument: bool) -> None:
     """Add a model's configuration. The arguments of its class define the training."""
     if not issubclass(type(value), PretrainedConfig):
-        strict = isinstance(value, float) and name.count(".") == 1  # such as a dropout rate
-        return experiment.add(kind, {name: value}, lenient=not strict)
+        if not is_argument:
+            experiment.add({name: value})
+        elif isinstance(value, float) and name.count(".") == 1:  # such as a dropout rate
+            experiment.add({name: value}, Refused.ALWAYS)
+        else:
+            experiment.add({name: value}, Refused.IF_NAMED, OnResume.MIXES)
+        return
     values = dict(vars(value))
     source = Path(values.pop(MODEL_SOURCE, None) or "").name  # may be in a job's scratch folder
     if name == "config" and not source.startswith("checkpoint-"):
-        experiment.add(TRAINING, {"the pretrained model": source})
+        experiment.add({"the pretrained model": source}, Refused.ALWAYS, OnResume.MIXES)
     classes: Any = type(value).__mro__
     arguments = {key for cls in classes for key in inspect.signature(cls.__init__).parameters}
     defining = arguments - vars(PretrainedConfig()).keys() - SET_BY_TRAINER
     for key, item in values.items():
-        _add_configuration(
-            experiment, f"{name}.{key}", item, TRAINING if key in defining else OTHER
-        )
+        _add_configuration(experiment, f"{name}.{key}", item, is_argument=key in defining)
 
 
 def _record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
@@ -239,7 +246,7 @@ def _record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
     ]
     return {
         "experiment": experiment.record,
-        "weights": sum(digest(param) for param in trainer.model.parameters() if has_mean(param)),
+        "weights": None,
         "length": [args.max_steps, 0] if args.max_steps > 0 else [0, args.num_train_epochs],
         "callbacks": settings.plain(stoppers),
         "ended": False,

@@ -10,6 +10,7 @@ import random
 import shutil
 import signal
 import sys
+import warnings
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
@@ -375,7 +376,8 @@ def test_a_job_of_another_run_is_refused_before_it_changes_anything(comm, shared
         with pytest.raises(Mismatch, match=text):
             Job(comm, shared_path, **options).train()
     assert sorted(shared_path.rglob("*")) == names
-    with contextlib.nullcontext() if comm.rank else pytest.warns(match="although optimizer.lr"):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", mt.errors.MPITrainWarning)
         Job(comm, shared_path, lr=0.5, batch=8).train()
 
 

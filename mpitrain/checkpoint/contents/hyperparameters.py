@@ -1,42 +1,61 @@
 """Finds the settings of optimizers and schedulers that a load overrides, and can keep them.
 
-Training moves some values, such as a rate under ReduceLROnPlateau. So a checkpoint records for each
-object "start", the first values of what has moved, and "saved", the current values of all that was
-followed. That begins at the first `load`. Without one, "start" has only the default rate.
+The program's settings are those at its first `load`. `settings.compare` judges them against the
+values with which the saved run began, and not against those that training has reached. For each
+object, a checkpoint records:
+
+    saved  the current values of all settings whose first value is known
+    start  the first values of those that have moved since
+
+A run that saved before any `load` has only "start", with the optimizer's default rate, and older
+releases have no record. Then torch's own records serve: `initial_lr`, `base_lrs`, and the settings
+of its schedulers, which are constant. Everything else is unknown.
 """
 
 import warnings
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau, SequentialLR
 from torch.utils.weak import WeakIdKeyDictionary
 
 from mpitrain.checkpoint.contents.names import unwrapped_optimizer, unwrapped_scheduler
-from mpitrain.checkpoint.experiment import NOT_OPTIONS, SHOWN
-from mpitrain.checkpoint.settings import plain
+from mpitrain.checkpoint.settings import (
+    NO_RECORD,
+    SettingVerdict,
+    compare,
+    group_options,
+    plain,
+    summarize,
+)
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.utils.optimizer_list import has_known_step, members_of
+from mpitrain.utils.torch_compat import chained_schedulers
 
 # Entries in the state of torch's schedulers that are not settings.
 PROGRESS = {"last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "_is_initial"}
 PROGRESS |= {"best", "num_bad_epochs", "cooldown_counter", "_get_lr_called_within_step"}
+# The constants that they store in a parameter group. We read "lr" from its "initial_lr".
+SCHEDULER_OPTIONS = {"lr", "max_lr", "min_lr", "max_momentum", "base_momentum"}
 OVERRIDDEN = (
     "load() overrides settings of the program: %s. Pass keep_settings=True to use the program's, "
     "or keep_settings=False to accept the checkpoint's"
 )
-UNKNOWN = (
-    "load() uses these saved values, as the checkpoint does not record whether training moved "
-    "them: %s. If you have changed one, assign it after load()"
+UNRECORDED = (
+    "keep_settings=True cannot tell whether you or training changed these values: %s. If load() "
+    "uses the wrong one, assign the other after it in this start"
 )
 NOT_REPLAYED = (
     "load() keeps these settings, but cannot compute the rate that their schedule has at this "
     "step: %s. The saved rate continues, even if it is 0; in this start, assign it after load()"
 )
 Values = dict[str, Any]
+Notes = dict[str, list[str]]  # the phrases for each warning
 Place = tuple[dict[str, Any], str]  # a value's dict and key
 _last_load = WeakIdKeyDictionary()  # see `Settings.remember`
 
@@ -63,27 +82,35 @@ def settings_of(parts: Mapping[str, Any]) -> list["Settings"]:
     return found
 
 
+def scheduler_settings(scheduler: Any) -> Values:
+    """Return the settings that a load would replace, by names such as ".T_max"."""
+    with suppress(Exception):  # it may have no state before the first step
+        places = _places(_scheduler_state(unwrapped_scheduler(scheduler)))
+        return {name: _readable(owner[key]) for name, (owner, key) in places if key != "base_lrs"}
+    return {}
+
+
 def resolve(
     objects: list["Settings"], records: Values | None, keep: bool | None, warns: bool
 ) -> None:
     """Report or undo what a load has overridden. Without a checkpoint, `records` is None. Local."""
+    notes: Notes = {OVERRIDDEN: [], UNRECORDED: [], NOT_REPLAYED: []}
     schedulers = [each for each in objects if not each.is_optimizer]
-    notes: dict[str, list[str]] = {OVERRIDDEN: [], UNKNOWN: [], NOT_REPLAYED: []}
-    for each in objects if records is not None else ():
-        each.compare((records or {}).get(each.label, {}), scheduled=bool(schedulers))
-        notes[UNKNOWN] += each.describe(each.unknown | (each.likely_moved if keep else {}))
-        if keep:
-            each.keep(scheduled=any(x.groups is each.groups for x in schedulers))
-        elif each.is_first:
-            notes[OVERRIDDEN] += each.describe(each.changed)
-    for each in schedulers if keep and records is not None else ():
-        if not _set_rates(each, [x for x in objects if x.groups is each.groups and x is not each]):
-            notes[NOT_REPLAYED] += each.describe(each.changed)
+    if records is not None:
+        for each in objects:
+            each.compare(records.get(each.label, {}), has_scheduler=bool(schedulers))
+            if keep:
+                each.keep(notes, scheduled=any(x.groups is each.groups for x in schedulers))
+            elif each.is_first:
+                notes[OVERRIDDEN] += each.describe(each.changed)
+        for each in schedulers if keep else ():
+            others = [x for x in objects if x.groups is each.groups and x is not each]
+            _set_rates(each, others, notes)
     for each in objects:
         each.remember()
     for text, phrases in notes.items():
         if phrases and warns and keep is not False:
-            LOG.warning(text, "; ".join(phrases[:SHOWN]))
+            LOG.warning(text, summarize(phrases))
 
 
 class Settings:
@@ -92,22 +119,31 @@ class Settings:
     def __init__(self, label: str, item: Any) -> None:
         self.label, self.item = label, item
         self.is_optimizer = not label.startswith("scheduler") and hasattr(item, "param_groups")
-        self.state, self.rates = self._read(), _copy([group.get("lr") for group in self.groups])
+        self.is_first = item not in _last_load
         self.changed: Values = {}  # by name, the value with which the saved run began
-        self.unknown: Values = {}  # the saved values that differ, if the record is incomplete
-        self.likely_moved: Values = {}  # likewise: counters, and rates that a scheduler has lowered
-        now, self.is_first = _values(self.state), item not in _last_load
+        self._assumed: Values = {}  # saved values without a record, which `keep` replaces
+        self._unknown: Values = {}  # those which an optimizer or a scheduler may have moved
+        state = self._read()
+        self._now = _values(state)
+        first = state, _rates(self.groups), self._now
+        self.state, self.rates, self._start = _last_load.get(item, first)
         self._places = dict(_places(self.state))
-        self._start: Values = {}
+        self._default_rate = _plain(getattr(item, "defaults", {}).get("lr"))
+
+    @property
+    def kept(self) -> Values:
+        """The checkpoint's values that `keep` replaces."""
+        return self.changed | self._assumed
+
+    @property
+    def record(self) -> Values:
+        """What a checkpoint stores."""
         if self.is_first:
-            rate = getattr(item, "defaults", {}).get("lr") if self.is_optimizer else None
-            self.record = {"start": {x: _plain(rate) for x in now if x.endswith(".lr")}}
-            return
-        self.state, self.rates, loaded, start = _last_load[item]
-        self._places.update(_places(self.state))
-        own = _values(self.state)
-        self._start = {k: x for k, x in own.items() if now.get(k) != loaded.get(k)} | start
-        self.record = {"start": self._start, "saved": {k: now[k] for k in own if k in now}}
+            rates = [name for name in self._now if name.endswith(".lr")]
+            return {"start": dict.fromkeys(rates, self._default_rate)}
+        saved = {name: self._now[name] for name in self._start if name in self._now}
+        moved = {name: self._start[name] for name in saved if self._start[name] != saved[name]}
+        return {"start": moved, "saved": saved}
 
     @property
     def groups(self) -> Any:
@@ -115,105 +151,158 @@ class Settings:
         return getattr(owner, "param_groups", ())
 
     def _read(self) -> Values:
-        if not self.is_optimizer:
-            return dict(_copy(self.item.state_dict()))
-        groups = [{k: x for k, x in each.items() if k not in NOT_OPTIONS} for each in self.groups]
-        for options, group in zip(groups, self.groups, strict=True):
-            options["lr"] = group.get("initial_lr", group.get("lr"))
-        return {"param_groups": _copy(groups)}
+        if self.is_optimizer:
+            return {"param_groups": _copy([group_options(group) for group in self.groups])}
+        return _scheduler_state(self.item)
 
     def _own(self, name: str) -> Any:
         owner, key = self._places[name]
         return _copy(owner[key])
 
-    def compare(self, record: Values, scheduled: bool) -> None:
-        self._start, starts = {}, record.get("start", {})
+    def compare(self, record: Values, has_scheduler: bool) -> None:
+        """Judge the program's settings. Call it after the load."""
+        self._start = {}
         for name, saved in _values(self._read()).items():
             if name not in self._places:
                 continue
-            value, (group, key) = _plain(self._own(name)), self._places[name]
-            is_recorded = (name, saved) in record.get("saved", {}).items()  # those of rank 0
-            if is_recorded and name in starts:
-                self._start[name] = starts[name]
-            if value in (saved, self._start.get(name, saved)):
+            self._start[name] = own = _plain(self._own(name))
+            if own == saved:  # the load has overridden nothing
                 continue
-            cycles = key in ("betas", "momentum") and "max_momentum" in group
-            if not is_recorded and (cycles or (name, value) in starts.items()):
-                self._start[name] = value
-            elif (
-                is_recorded
-                or name not in record.get("saved", ())
-                and self._is_fixed(key, scheduled)
-            ):
-                self.changed[name] = self._start.get(name, saved)
-            else:
-                self._start[name] = value
-                is_lowered = key == "lr" and type(value) is type(saved) is float and saved < value
-                is_progress = is_lowered or not value or value in (-1, "inf", "-inf")
-                (self.likely_moved if is_progress else self.unknown)[name] = saved
+            first = self._first_value(name, saved, record)
+            verdict = compare(first, own)
+            if verdict is SettingVerdict.CHANGED:
+                self.changed[name] = self._start[name] = first
+            elif verdict is SettingVerdict.UNKNOWN:
+                LOG.info("%s%s has no record; the checkpoint has %r", self.label, name, saved)
+                is_of_other_rank = name in record.get("saved", {})  # only rank 0 would be told
+                if self._only_the_program_sets(name, has_scheduler) and not is_of_other_rank:
+                    self._assumed[name] = saved
+                    del self._start[name]  # so that keep_settings=True applies in a later start too
+                else:
+                    self._unknown[name] = saved
 
-    def _is_fixed(self, key: str, scheduled: bool) -> bool:
-        """Say whether torch's optimizers and schedulers leave this value alone."""
+    def _first_value(self, name: str, saved: Any, record: Values) -> Any:
+        """Return the value with which the saved run began, or NO_RECORD."""
+        (group, key), starts = self._places[name], record.get("start", {})
+        if name in record.get("saved", {}):
+            is_own = record["saved"][name] == saved  # the record is that of rank 0
+            return starts.get(name, saved) if is_own else NO_RECORD
         if not self.is_optimizer:
-            return key == "base_lrs" or type(self.item).__module__ == LRScheduler.__module__
-        if key == "lr":
-            return not scheduled or "initial_lr" in self.groups[0]
-        return has_known_step(getattr(self.item, "inner", self.item))
+            is_torch = type(self.item).__module__ == LRScheduler.__module__
+            return saved if is_torch or key == "base_lrs" else NO_RECORD
+        own = _plain(group[key])
+        if key in SCHEDULER_OPTIONS and "initial_lr" in self.groups[0]:
+            return saved
+        if key == "lr" and own == self._default_rate:
+            return starts.get(name, NO_RECORD)
+        if key in ("momentum", "betas") and "max_momentum" in group:  # the scheduler sets it
+            return own if key == "momentum" else [own[0], *saved[1:]]
+        return NO_RECORD
 
-    def keep(self, scheduled: bool) -> None:
-        """Write the changed values back. A scheduled rate changes in proportion."""
+    def _only_the_program_sets(self, name: str, has_scheduler: bool) -> bool:
+        """Return whether no optimizer or scheduler can have moved this value."""
+        if name.endswith(".lr"):
+            return not has_scheduler
+        return self.is_optimizer and has_known_step(getattr(self.item, "inner", self.item))
+
+    def keep(self, notes: Notes, scheduled: bool) -> None:
+        """Write the program's values back. A scheduled rate changes in proportion."""
+        notes[UNRECORDED] += self.describe(self._assumed, " (using the program's)")
+        notes[UNRECORDED] += self.describe(self._unknown, " (using the checkpoint's)")
         state = {"param_groups": self.groups} if self.is_optimizer else self._read()
         places = dict(_places(state))
-        for name, old in self.changed.items():
+        for name, old in self.kept.items():
             (target, key), value = places[name], self._own(name)
-            if name in self._start:
-                self._start[name] = _plain(value)
+            self._start[name] = _plain(value)
             if key == "lr" and "initial_lr" in target:
                 target["initial_lr"] = value
             scales = key == "lr" and self.is_optimizer and (scheduled or "initial_lr" in target)
             target[key] = value * (target[key] / old) if scales and old else value
-        if self.changed and not self.is_optimizer:
+        if self.kept and not self.is_optimizer:
             self.item.load_state_dict(state)
 
     def remember(self) -> None:
         with suppress(TypeError):  # it may not take weak references
-            _last_load[self.item] = self.state, self.rates, _values(self._read()), self._start
+            _last_load[self.item] = self.state, self.rates, self._start
 
-    def describe(self, saved: Values) -> Iterator[str]:
-        for name, value in saved.items():
-            if not name.endswith(".base_lrs"):  # it repeats the optimizer's rate
-                own = f"{_plain(self._own(name))!r:.60} in the program"
-                yield f"{self.label}{name} is {own} and {value!r:.60} in the checkpoint"
+    def describe(self, saved: Values, note: str = "") -> list[str]:
+        return [
+            f"{self.label}{name} is {_plain(self._own(name))!r:.60} in the program and "
+            f"{value!r:.60} in the checkpoint{note}"
+            for name, value in saved.items()
+            if not name.endswith(".base_lrs")  # it repeats the optimizer's rate
+        ]
 
 
-def _set_rates(scheduler: Settings, others: list[Settings]) -> bool:
-    """Set the rates that the program's schedule has at the saved position, or return False.
+def _set_rates(scheduler: Settings, others: list[Settings], notes: Notes) -> None:
+    """Set the rates that the program's schedule has at the saved position.
 
     `others` share its parameter groups. Most schedulers compute each rate from the last, so a
-    cosine that has reached 0 would stay there. They are stepped again from their start.
+    cosine that has reached 0 would stay there. They are stepped again from their start. A state
+    dict does not show whether a function has changed, so functions are always evaluated.
     """
-    item = scheduler.item
+    item, saved_rates = scheduler.item, _rates(scheduler.groups)
     if isinstance(item, ReduceLROnPlateau):
-        return True
-    if not has_known_step(item) or not all(each.is_optimizer for each in others):
+        return
+    if not _can_replay(scheduler, others):
+        notes[NOT_REPLAYED] += scheduler.describe(scheduler.kept)
+        return
+    is_changed = scheduler.kept or any("lr" in name for each in others for name in each.kept)
+    active = item if is_changed else _active_scheduler(item)
+    if type(active) is LambdaLR:
+        pairs = zip(active.base_lrs, active.lr_lambdas, strict=True)
+        _assign_rates(scheduler.groups, [base * f(active.last_epoch) for base, f in pairs])
+    elif is_changed:
+        _replay(scheduler)
+    elif any("lr_lambdas" in name for name, _ in _places(active.state_dict())):
+        _replay(scheduler)
+        if (rates := _rates(scheduler.groups)) != saved_rates:  # or the loop has set them
+            notes[UNRECORDED].append(
+                f"the rates are {rates} by the program's {scheduler.label} and {saved_rates} in "
+                "the checkpoint (using the program's)"
+            )
+
+
+def _can_replay(scheduler: Settings, others: list[Settings]) -> bool:
+    """Return whether it is torch's, alone on its optimizer, and not ahead of the checkpoint."""
+    if not (has_known_step(scheduler.item) and all(each.is_optimizer for each in others)):
         return False
-    rates, count = _copy(scheduler.rates), 0
-    if type(item) is LambdaLR:  # its state dict does not show whether a function has changed
-        pairs = zip(item.base_lrs, item.lr_lambdas, strict=True)
-        rates = [base * function(item.last_epoch) for base, function in pairs]
-    elif not (scheduler.changed or any("lr" in name for x in others for name in x.changed)):
-        return True
-    elif (count := _position(item.state_dict()) - _position(scheduler.state)) < 0:
-        return False
-    else:
-        item.load_state_dict(_copy(scheduler.state))
-    for group, rate in zip(scheduler.groups, rates, strict=False):
-        group["lr"] = rate
+    with suppress(LookupError):  # a subclass may have another state
+        return _position(_scheduler_state(scheduler.item)) >= _position(scheduler.state)
+    return False
+
+
+def _replay(scheduler: Settings) -> None:
+    item = scheduler.item
+    count = _position(item.state_dict()) - _position(scheduler.state)
+    item.load_state_dict(_copy(scheduler.state))
+    _assign_rates(scheduler.groups, _copy(scheduler.rates))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that the optimizer has not stepped
         for _ in range(count):
             item.step()
-    return True
+
+
+def _rates(groups: Any) -> list[Any]:
+    return [_copy(group.get("lr")) for group in groups]
+
+
+def _assign_rates(groups: Any, rates: list[Any]) -> None:
+    for group, rate in zip(groups, rates, strict=False):
+        group["lr"] = rate
+
+
+def _active_scheduler(scheduler: Any) -> Any:
+    """Return the scheduler itself, or the member of a `SequentialLR` whose turn it is."""
+    if type(scheduler) is not SequentialLR or not chained_schedulers(scheduler):
+        return scheduler
+    index = bisect_right(scheduler.state_dict()["_milestones"], scheduler.last_epoch)
+    return _active_scheduler(chained_schedulers(scheduler)[index])
+
+
+def _scheduler_state(scheduler: Any) -> Values:
+    state = scheduler.state_dict()
+    return _copy(dict(state)) if isinstance(state, Mapping) else {}  # only a dict names settings
 
 
 def _position(state: Values) -> int:
@@ -233,6 +322,10 @@ def _places(state: Any, prefix: str = "") -> Iterator[tuple[str, Place]]:
 
 def _values(state: Values) -> Values:
     return {name: _plain(owner[key]) for name, (owner, key) in _places(state)}
+
+
+def _readable(value: Any) -> Any:
+    return _plain(sorted(value.elements()) if type(value) is Counter else value)  # of milestones
 
 
 def _plain(value: Any) -> Any:

@@ -11,54 +11,65 @@ from pathlib import Path
 import numpy
 import pytest
 import torch
+from torch.optim.lr_scheduler import MultiStepLR, SequentialLR, StepLR
 from torch.utils.data import ConcatDataset, Subset, SubsetRandomSampler, WeightedRandomSampler
 
 import mpitrain as mt
 from mpitrain.checkpoint.experiment import (
-    OTHER,
-    RESTORED,
-    TRAINING,
     Experiment,
+    OnResume,
+    Refused,
     is_restart,
     note_requeue,
     note_result,
+    schedules_of,
 )
-from mpitrain.errors import Mismatch, UsageError
+from mpitrain.errors import Mismatch, ResultWarning, UsageError
+
+TRAINING, OTHER = (Refused.ALWAYS,), ()
+RATE, DATA = (Refused.IN_SWEEP, OnResume.OVERRIDDEN), (Refused.ALWAYS, OnResume.MIXES)
 
 
 def describe(value=None, kind=TRAINING, name=None, ranks=2, data=None):
     experiment = Experiment(name, torch.nn.Linear(1, 1), ranks)
-    experiment.add(kind, {"x": value})
+    experiment.add({"x": value}, *kind)
     experiment.add_data("data", 8, [data])
     return experiment
 
 
 def outcome(old, new, **options):
-    """Return "refused: TEXT", "warned: TEXT" or ""."""
+    """Return "refused: TEXT", "alarmed: TEXT" for a ResultWarning, "warned: TEXT" or ""."""
     options = {"finished": True, "automatic": True, "directory": "unused", **options}
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
-            new.judge(json.loads(json.dumps(old.record)), path="run", remedy="move", **options)
+            new.judge(
+                json.loads(json.dumps(getattr(old, "record", old))),
+                path="run",
+                remedy="move",
+                **options,
+            )
         except Mismatch as error:
             return f"refused: {error}"
     assert len(caught) <= 1
-    return "".join(f"warned: {each.message}" for each in caught)
+    words = ["alarmed" if each.category is ResultWarning else "warned" for each in caught]
+    return f"{words[0]}: {caught[0].message}" if caught else ""
 
 
 @pytest.mark.parametrize(
     "kind, expected",
     [
-        (OTHER, ["warned", "warned", "warned"]),
-        (TRAINING, ["refused", "warned", "warned"]),
-        (RESTORED, ["warned", "warned", "warned"]),
+        (OTHER, ["warned", "", ""]),
+        (TRAINING, ["refused", "", ""]),
+        (DATA, ["refused", "warned", ""]),
+        (RATE, ["alarmed", "warned", "warned"]),
     ],
 )
-def test_only_a_finished_run_with_other_training_is_refused(kind, expected):
+def test_a_change_is_reported_only_where_it_does_harm(kind, expected):
     starts = {}, {"finished": False}, {"finished": False, "automatic": False}
     texts = [outcome(describe(1, kind), describe(2, kind), **start) for start in starts]
     assert [text.partition(":")[0] for text in texts] == expected
-    assert all("x was 1 and is 2" in text and "move" in text for text in texts)
+    assert all("x was 1 and is 2" in text and "move" in text for text in texts if text)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +91,7 @@ def test_settings_are_compared_by_value(make):
     assert text.startswith("refused") and len(text) < 1000
 
 
-def test_an_unknown_value_is_neither_equal_nor_touched():
+def test_an_unknown_value_is_logged_and_not_touched(caplog):
     def fail(*_):
         pytest.fail("the user's code has run")
 
@@ -89,8 +100,11 @@ def test_an_unknown_value_is_neither_equal_nor_touched():
     graph, cycle = type("Graph", (), methods)(), []
     cycle.append(cycle)
     for value in graph, type("Lazy", (dict,), methods)(a=graph), lambda: 0, cycle:
-        text = outcome(*(describe(value, data=Subset(graph, [0])) for _ in range(2)))
-        assert text.startswith("warned") and "cannot be compared" in text
+        caplog.clear()
+        with caplog.at_level("INFO", "mpitrain"):
+            assert outcome(*(describe(value, data=Subset(graph, [0])) for _ in range(2))) == ""
+        assert "cannot be compared" in caplog.text
+    assert outcome(None, describe(name="a")) == ""
 
 
 @pytest.mark.parametrize(
@@ -106,7 +120,7 @@ def test_other_indices_are_refused_unless_they_may_be_a_shard(select):
     saved = describe(data=select(1))
     assert outcome(saved, describe(data=select(1))) == ""
     assert outcome(saved, describe(data=select(2))).startswith("refused")
-    assert outcome(saved, describe(data=select(2), ranks=3)).startswith("warned")
+    assert outcome(saved, describe(data=select(2), ranks=3)) == ""
 
 
 def test_the_name_is_json_and_compared_exactly():
@@ -114,11 +128,19 @@ def test_the_name_is_json_and_compared_exactly():
     assert outcome(saved, describe(name={"b": [2], "a": 1})) == ""
     for other in None, {"a": True, "b": [2]}:
         assert outcome(saved, describe(name=other, ranks=3), finished=False).startswith("refused")
-    for directory, expected in (".", "refused"), ("branch", "warned"):
+    for directory, expected in (".", "refused"), ("branch", ""):
         options = {"directory": directory, "finished": False, "automatic": False}
-        assert outcome(saved, describe(), **options).startswith(expected)
+        assert outcome(saved, describe(), **options).partition(":")[0] == expected
     with pytest.raises(UsageError, match=r"experiment=\{1\}.*give a JSON value"):
         describe(name={1})
+
+
+@pytest.mark.parametrize("name", ["experiment", "scheduler"])
+def test_an_argument_of_the_program_may_share_a_name_with_ours(name):
+    saved, found = (with_optimizer(partial(StepLR, step_size=3)) for _ in range(2))
+    saved.add({name: "monday"})
+    found.add({name: "tuesday"})
+    assert outcome(saved, found, finished=False) == ""
 
 
 def test_flags_are_compared_and_their_text_is_not_stored(monkeypatch):
@@ -132,17 +154,60 @@ def test_flags_are_compared_and_their_text_is_not_stored(monkeypatch):
     text = outcome(saved, start("train.py --lr -2 --key public model.depth=3"))
     assert text.startswith("warned") and "--lr on the command line was '1' and is '-2'" in text
     assert all(name in text for name in ("--key", "--fast", "model.depth"))
+    assert "--key on the command line has changed" in text and "#" not in text
+    assert outcome(saved, start("train.py --lr 1 --key other --steps 9"), finished=False) == ""
 
 
-@pytest.mark.parametrize("name", [None, "a"])
-def test_another_rate_is_refused_only_in_a_sweep_over_a_finished_run(name, monkeypatch, tmp_path):
-    saved, found = describe(1, RESTORED, name), describe(2, RESTORED, name)
-    assert outcome(saved, found, directory=tmp_path).startswith("warned")
+def test_without_a_name_another_rate_is_refused_only_in_a_sweep(monkeypatch, tmp_path):
+    saved, found = describe(1, RATE), describe(2, RATE)
+    assert outcome(saved, found, directory=tmp_path).startswith("alarmed")
     note_result(tmp_path)
     assert outcome(saved, found, directory=tmp_path).startswith("refused")
     monkeypatch.setattr(sys, "argv", ["train.py", "--lr", "2"])
-    assert outcome(saved, describe(2, RESTORED, name)).startswith("refused")
-    assert outcome(saved, describe(2, RESTORED, name), finished=False).startswith("warned")
+    assert outcome(saved, describe(2, RATE)).startswith("refused")
+    assert outcome(saved, describe(2, RATE), finished=False).startswith("warned")
+
+
+def with_optimizer(schedule=None, lr=0.1, name=None, ranks=2):
+    model = torch.nn.Linear(1, 1)
+    optimizer, experiment = torch.optim.SGD(model.parameters(), lr), Experiment(name, model, ranks)
+    experiment.add_optimizers([optimizer])
+    experiment.add_schedulers([schedule(optimizer)] if schedule else [], Refused.ALWAYS)
+    return experiment
+
+
+def test_a_named_finished_run_refuses_an_edited_rate_except_at_its_restart(tmp_path):
+    saved, edited = with_optimizer(name="a"), with_optimizer(lr=0.2, name="a")
+    assert outcome(saved, edited, directory=tmp_path).startswith("refused")
+    assert outcome(saved, with_optimizer(lr=0.2, name="a", ranks=4)).startswith("warned")
+    note_result(tmp_path)
+    note_requeue(writes=True)
+    assert outcome(saved, edited, directory=tmp_path).startswith("warned")
+    assert outcome(describe(1, OTHER), describe(2, OTHER), directory=tmp_path) == ""
+
+
+@pytest.mark.parametrize(
+    "schedule, phrase",
+    [
+        (lambda opt, n: MultiStepLR(opt, [n]), "(MultiStepLR).milestones was 3 and is 7"),
+        (lambda opt, n: SequentialLR(opt, [StepLR(opt, 1), StepLR(opt, n)], [1]), "size was 3"),
+    ],
+)
+def test_a_schedule_that_the_checkpoint_overrides_is_named(schedule, phrase):
+    saved, longer = (with_optimizer(partial(schedule, n=n)) for n in (3, 7))
+    assert outcome(saved, saved, finished=False) == ""
+    assert phrase in outcome(saved, longer, finished=False)
+    assigned = schedules_of([schedule(torch.optim.SGD([torch.ones(1)]), 7)])
+    assert outcome(saved, longer, finished=False, in_effect=assigned) == ""
+
+
+def test_the_record_of_release_af840808_is_compared(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    path = Path(__file__).parents[1] / "released" / "experiment-af840808.json"
+    saved = json.loads(path.read_text())
+    assert outcome(saved, with_optimizer(partial(StepLR, step_size=3))) == ""
+    text = outcome(saved, with_optimizer(partial(StepLR, step_size=4), 0.2), finished=False)
+    assert "lr was 0.1 and is 0.2; scheduler 0 (StepLR).step_size was 3 and is 4" in text
 
 
 @pytest.mark.parametrize("job", ["SLURM_JOB_ID", "TORCHELASTIC_RUN_ID", "MPITRAIN_JOB_ID"])
@@ -158,7 +223,7 @@ def test_only_a_restart_of_the_same_job_and_command_is_never_refused(job, monkey
     start("7", 1)
     note_result(tmp_path)
     assert start("7", 1) == start("8", 2) == start("7", 2, "other.py") == "refused"
-    assert start("7", 2) == "warned"
+    assert start("7", 2) != "refused"
 
 
 def test_a_requeue_does_not_claim_a_directory_of_several_runs(tmp_path):

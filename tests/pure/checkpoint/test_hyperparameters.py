@@ -2,7 +2,9 @@
 
 import math
 import re
+import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -41,6 +43,9 @@ SCHEDULES = {
     "milestones": lambda opt, n: schedulers.MultiStepLR(opt, [n // 2]),
     "sequence": lambda opt, n: schedulers.SequentialLR(opt, two_phases(opt, n), [2]),
     "chain": lambda opt, n: schedulers.ChainedScheduler(two_phases(opt, n)),
+    "late function": lambda opt, n: schedulers.SequentialLR(
+        opt, [schedulers.LinearLR(opt), SCHEDULES["function"](opt, n)], [2]
+    ),
     "plateau": lambda opt, n: schedulers.ReduceLROnPlateau(opt, factor=0.5, patience=1),
     "own": Countdown,
     "by hand": lambda opt, n: None,
@@ -140,12 +145,76 @@ def test_unchanged_schedulers_that_share_an_optimizer_keep_the_saved_rate(store)
     assert second.run(store, 1, keep_settings=True) == first.train(1)
 
 
-def test_a_checkpoint_without_a_record_says_what_it_cannot_keep(store, caplog, monkeypatch):
-    monkeypatch.setattr("mpitrain.checkpoint.contents.hyperparameters.record", lambda parts: {})
-    Program("plateau").run(store, 4)
-    used = Program("plateau", lr=0.01, weight_decay=0.5).run(store, 1, keep_settings=True)
-    assert used == [0.05, 0.9, 0.5]
-    assert "lr is 0.01 in the program and 0.05" in caplog.text and "assign it" in caplog.text
+def test_a_changed_factor_function_applies(store, caplog):
+    def program(factor):
+        made = Program("constant")
+        made.scheduler = schedulers.MultiplicativeLR(made.optimizer, lambda _: factor)
+        made.parts["scheduler"] = made.scheduler
+        return made
+
+    program(0.5).run(store, 3)
+    assert program(0.5).run(store, 1, keep_settings=True)[0] == 0.1 / 8 and not caplog.messages
+    assert program(0.25).run(store, 1, keep_settings=True)[0] == 0.1 / 4**4
+    assert "by the program's scheduler" in caplog.text  # the loop may have set the saved rate
+
+
+def save_without_record(store, program, steps):
+    with mock.patch("mpitrain.checkpoint.contents.hyperparameters.record", lambda parts: {}):
+        return program.run(store, steps)
+
+
+@pytest.mark.parametrize("kind", SCHEDULES)
+def test_values_without_a_record_are_restored_in_silence(store, caplog, kind):
+    used = save_without_record(store, Program(kind), 4)
+    used += Program(kind).run(store, 1) + Program(kind).run(store, 1)
+    assert used == Program(kind).train(6)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("kind", ["cosine", "cycle"])
+def test_torch_itself_records_the_settings_of_its_schedulers(store, caplog, kind):
+    save_without_record(store, Program(kind), 4)
+    used = Program(kind, 16, lr=0.01).run(store, 2, keep_settings=True)
+    (plain := Program(kind, 16, lr=0.01)).train(4)
+    assert used == pytest.approx(plain.train(2), rel=1e-12)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    "kind, rate, source", [("plateau", 0.05, "checkpoint"), ("by hand", 0.01, "program")]
+)
+def test_keeping_values_without_a_record_says_which_is_used(store, caplog, kind, rate, source):
+    save_without_record(store, Program(kind), 4)
+    used = Program(kind, lr=0.01, weight_decay=0.5).run(store, 1, keep_settings=True)
+    assert used == [rate, 0.9, 0.5]
+    assert re.search(rf"lr is 0.01 in the program [^;]* \(using the {source}'s\)", caplog.text)
+
+
+def test_an_edit_without_a_record_can_be_kept_in_a_later_start(store):
+    save_without_record(store, Program("constant"), 1)
+    assert Program("constant", lr=0.01).run(store, 1)[0] == 0.1
+    assert Program("constant", lr=0.01).run(store, 1, keep_settings=True)[0] == 0.01
+
+
+def test_the_record_of_release_af840808_is_compared(tmp_path, caplog):
+    """That release has written it after `Program("by hand").run(store, 4)`."""
+    released = Path(__file__).parents[1] / "released" / "settings-af840808"
+    with mt.Checkpoints(shutil.copytree(released, tmp_path / "run")) as store:
+        store.load(**(same := Program("by hand")).parts, keep_settings=True)
+        assert same.train(1) == Program("by hand").train(5)[-3:] and not caplog.messages
+        store.load(**Program("by hand", lr=0.01).parts)
+    assert "lr is 0.01 in the program and 0.1 in the checkpoint" in caplog.text
+
+
+@pytest.mark.parametrize("keep", [None, True])
+def test_the_state_of_a_scheduler_may_be_a_list(store, keep):
+    class Recent:
+        def __init__(self, items):
+            self.state_dict, self.load_state_dict = items.copy, items.extend
+
+    store.save(1, scheduler=Recent([4.0]))
+    store.load(scheduler=Recent(loaded := []), keep_settings=keep)
+    assert loaded == [4.0]
 
 
 def test_a_bad_argument_is_named(store):

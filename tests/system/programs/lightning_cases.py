@@ -147,6 +147,7 @@ def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, 
     kind = DDPStrategy if method is None else MPITrainStrategy
     weights_only = options.pop("weights_only", name != "swa")
     held_out = DataLoader(DATA, 2, **options.pop("held_out", {}))
+    prepare = options.pop("prepare", lambda trainer: None)
     options = {
         "devices": SIZE,
         "logger": False,
@@ -168,6 +169,7 @@ def fit(name, module, method=None, loader=None, validate=False, ckpt_path=None, 
     if loader is None and not isinstance(module, Sampled):
         loader = DataLoader(DATA, 2)
     trainer.code = None
+    prepare(trainer)
     try:
         path = ckpt_path or (None if "resume" in (method or {}) else last_checkpoint(trainer))
         trainer.fit(module, loader, held_out, ckpt_path=path, weights_only=weights_only)
@@ -538,6 +540,13 @@ def warns(text):
     return pytest.warns(UserWarning, match=text) if RANK == 0 else contextlib.nullcontext()
 
 
+@contextlib.contextmanager
+def no_warning():
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", mt.errors.MPITrainWarning)
+        yield
+
+
 class Monitored(Module):
     """Its score is best in epoch 1, and a plateau halves its rate."""
 
@@ -599,7 +608,8 @@ def finished():
     with pytest.raises(mt.errors.Mismatch, match="synchronizer was.*global batch size was"):
         run(Monitored(), method={}, loader=DataLoader(DATA, 4))
     with warns("width was 1 and is 2"):
-        assert run(Monitored(width=2), patience=4).global_step == 6 * STEPS
+        assert not run(Monitored(width=2)).model.seen
+    assert run(Monitored(width=2), patience=4).global_step == 6 * STEPS
 
 
 def pauses():
@@ -682,9 +692,10 @@ def experiments():
         with pytest.raises(mt.errors.Mismatch, match=text):
             run(**change)
     named = out / backend / "sweep" / "finished-step=1.ckpt"
-    for options in {"kind": Slower, "ckpt_path": named}, {"kind": Overriding}:
-        with warns("optimizer.lr was 0.5 and is 0.1"):
-            assert run(max_steps=2, **options).global_step == 2
+    with warns("optimizer.lr was 0.5 and is 0.1"):
+        assert run(Slower, max_steps=2, ckpt_path=named).global_step == 2
+    with no_warning():
+        assert run(Overriding, max_steps=2).global_step == 2
     with warns("optimizer.lr was 0.1 and is 0.5"):
         assert run(max_steps=3).optimizers[0].param_groups[0]["lr"] == 0.1
     fit("stage 1", Module(), RESUME, max_steps=1)
@@ -831,6 +842,19 @@ def rate_finder():
     tuner, module = Tuner(fit("tuner", Module(), RESUME, max_steps=1)), Module()
     tuner.lr_find(module, DataLoader(DATA, 2), num_training=2, update_attr=False)
     assert torch.equal(flat(module), flat(network())), "a Tuner must not resume"
+
+    class Tuned(Module):
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), self.lr)
+
+    def search(trainer):
+        Tuner(trainer).lr_find(module, DataLoader(DATA, 2), num_training=2, update_attr=False)
+
+    for steps, found in (1, 0.1), (2, 0.2):  # as a search on shuffled data may
+        module = Tuned()
+        module.lr = found
+        with no_warning():
+            fit("tuned", module, RESUME, max_steps=steps, prepare=search)
 
 
 def same_samples():
@@ -983,7 +1007,7 @@ def released_record():
     """Release f4c27bb saved this file on two ranks, after one epoch."""
     path = Path(__file__).parents[2] / "pure" / "released" / "lightning-f4c27bb.ckpt"
     (wider := Module(0.2)).hparams.width = 2
-    with warns("only some of its settings; module.hparams.width was 1 and is 2. That run"):
+    with warns("module.hparams.width was 1 and is 2. That run"):
         assert not fit("record", wider, DILOCO, ckpt_path=path, max_epochs=1).model.seen
     with pytest.raises(mt.errors.Mismatch, match="synchronizer was.*dataset 0 was 48 and is 24"):
         fit("record", Module(0.2), {}, DataLoader(DATA[:24], 2), ckpt_path=path, max_epochs=1)

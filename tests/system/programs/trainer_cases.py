@@ -186,13 +186,15 @@ def forget_end(name):
 
 
 def count_steps(trainer, warning=None, **options):
-    """Train and return the number of steps taken. Rank 0 must give the `warning`."""
+    """Train and return the number of steps taken. Rank 0 gives the `warning`; "" forbids any."""
     seen = []
     trainer.add_callback(At(range(99), seen.append))
     with warnings.catch_warnings(record=True) as caught:
         train(trainer, **options)
     texts = [str(each.message) for each in caught]
     assert not warning or RANK or any(warning in text for text in texts), texts
+    ours = [str(x.message) for x in caught if issubclass(x.category, mt.errors.MPITrainWarning)]
+    assert warning != "" or not ours, ours
     return len(seen)
 
 
@@ -433,15 +435,15 @@ def another_experiment_never_gets_the_old_model():
     assert count_steps(frozen, "trainable parameters was '2 of 2") == 0
     assert count_steps(other("changed", 3, learning_rate=1.0), "was 5e-05 and is 1.0") == 1
     longer = other("changed", 4, max_grad_norm=2.0, save_strategy="steps", save_steps=3)
-    assert count_steps(longer, "max_grad_norm was 0.8 and is 2.0") == 2
+    assert count_steps(longer, "") == 2
     assert (FOLDER / "changed" / "checkpoint-3").is_dir()
     train(other("sweep"))
-    assert count_steps(other("sweep", seed=1, save_strategy="steps"), "replacing the run") == 2
+    assert count_steps(other("sweep", seed=1, save_strategy="steps"), "") == 2
     assert count_steps(other("sweep", seed=1), "each experiment needs its own directory") == 0
     (frozen := other("sweep", seed=1, save_strategy="steps")).model.first.requires_grad_(False)
     on_rank_0(lambda: [shutil.rmtree(x) for x in (FOLDER / "sweep").glob("checkpoint-*")])
     train(other("sweep", seed=1))
-    assert count_steps(frozen, "replacing the run") == 2
+    assert count_steps(frozen, "") == 2
 
 
 @case
@@ -454,7 +456,7 @@ def the_configuration_and_a_given_optimizer_class_are_compared():
 
     train(start())
     train(start("named"), experiment=1)
-    assert count_steps(start(job=7, pad_token_id=1), "config.job was '(not set)' and is 7") == 0
+    assert count_steps(start(job=7, pad_token_id=1)) == 0
     for name, value in {"hidden_act": "relu", "num_attention_heads": 4, "eps": 0.1}.items():
         with pytest.raises(mt.errors.Mismatch, match=f"{name} was .* and is {value!r}"):
             train(start("named", **{name: value}), experiment=1)
@@ -543,10 +545,10 @@ def a_record_of_release_f4c27bb_is_compared():
 
     released = Path(__file__).parents[2] / "pure" / "released" / "trainer-f4c27bb"
     on_rank_0(lambda: shutil.copytree(released, FOLDER / "f4c27bb"))
-    assert count_steps(start(), "only some of its settings", **DILOCO, experiment=1) == 0
+    assert count_steps(start(), "", **DILOCO, experiment=1) == 0
     (other := start(seed=1)).optimizer.param_groups[0]["lr"] = 0.2
     other.train_dataset.pop()
-    with pytest.raises(mt.errors.Mismatch, match="lr was 0.1.*train_dataset was 32"):
+    with pytest.raises(mt.errors.Mismatch, match="train_dataset was 32.*lr was 0.1"):
         train(other, **DILOCO)
     assert count_steps(start(patience=9), **DILOCO) == STEPS - 4
 
@@ -557,7 +559,7 @@ def the_checkpoint_written_last_is_kept_and_resumed():
     first = FOLDER / "back" / "checkpoint-1"
     train(make("back", save_at(2), max_steps=2, save_total_limit=2), resume_from_checkpoint=first)
     on_rank_0(lambda: os.utime(FOLDER / "back" / "checkpoint-6"))  # as a copy does
-    assert count_steps(make("back", max_steps=3), "ignoring checkpoint-6") == 1
+    assert count_steps(make("back", max_steps=3), "") == 1
 
 
 @case
@@ -565,7 +567,7 @@ def a_checkpoint_of_release_897b5fa_resumes():
     """That release has written it on 2 ranks with DILOCO; its generator states are left out."""
     released = Path(__file__).parents[2] / "pure" / "released" / "trainer"
     on_rank_0(lambda: shutil.copytree(released, FOLDER / "released"))
-    assert count_steps(make("released", max_steps=3), "records no settings", **DILOCO) == 0
+    assert count_steps(make("released", max_steps=3), "", **DILOCO) == 0
     assert count_steps(trainer := make("released"), **DILOCO) == STEPS - 3
     if SIZE == 2:
         expected = trained(make("current", save_at(3)), **DILOCO)
