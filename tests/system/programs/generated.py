@@ -272,7 +272,8 @@ def check_change(start, draw, folder):
         return check_same("another setting is trained anew", result, start(changed, folder / "own"))
     texts = [*(str(each.message) for each in caught), *map(str, logged.call_args_list)]
     check(f"a change of {name} only warns", not adapter or name in warned)
-    check(f"one warning in {texts}", dist.get_rank() or sum(phrase in x for x in texts) == 1)
+    count = sum(phrase in text for text in texts)  # a Sampler continues with any batch size
+    check(f"only an adapter warns, once: {texts}", dist.get_rank() or count == int(adapter))
 
 
 def check_unequal_steps(start, draw, folder):
