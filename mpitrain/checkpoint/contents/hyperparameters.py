@@ -83,11 +83,21 @@ def settings_of(parts: Mapping[str, Any]) -> list["Settings"]:
 
 
 def scheduler_settings(scheduler: Any) -> Values:
-    """Return the settings that a load would replace, by names such as ".T_max"."""
-    with suppress(Exception):  # it may have no state before the first step
-        places = _places(_scheduler_state(unwrapped_scheduler(scheduler)))
-        return {name: _readable(owner[key]) for name, (owner, key) in places if key != "base_lrs"}
-    return {}
+    """Return the settings that a load would replace, by names such as ".T_max".
+
+    They are unknown if reading them would run the program's own `state_dict`.
+    """
+    scheduler = unwrapped_scheduler(scheduler)
+    if not _has_torch_state_dict(scheduler):
+        return {}
+    places = _places(_scheduler_state(scheduler))
+    return {name: _readable(owner[key]) for name, (owner, key) in places if key != "base_lrs"}
+
+
+def _has_torch_state_dict(scheduler: Any) -> bool:
+    method = getattr(type(scheduler), "state_dict", None)
+    is_torch = getattr(method, "__module__", None) == LRScheduler.__module__
+    return is_torch and all(map(_has_torch_state_dict, chained_schedulers(scheduler)))
 
 
 def resolve(

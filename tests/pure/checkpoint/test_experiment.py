@@ -240,3 +240,13 @@ def test_each_further_start_in_a_process_has_a_warning_of_its_own(tmp_path):
         texts.append(outcome(describe(), describe(), directory=tmp_path))
         note_result(tmp_path / "sub" / "..")
     assert texts[0] == "" and texts[1] != texts[2] and "its own directory" in texts[2]
+
+
+def test_describing_a_schedule_does_not_run_the_programs_own_state_dict():
+    class Own(StepLR):
+        def state_dict(self):
+            pytest.fail("a check has run the program's code")
+
+    optimizer = torch.optim.SGD([torch.ones(1)])
+    chained = SequentialLR(optimizer, [StepLR(optimizer, 1), Own(optimizer, 1)], [3])
+    assert schedules_of([Own(optimizer, 1), chained]) == {}
