@@ -238,6 +238,13 @@ class Experiment:
                 f"new rate or schedule when training starts; {advice}"
             )
 
+    def is_other_in_sweep(self, saved: Any) -> bool:
+        """Return whether the record `saved` is of another command, with other training settings."""
+        is_resized = saved["ranks"] != self.record["ranks"]
+        changes = self._find_changes(_recorded_values(saved), is_resized)
+        is_other_command = any(change.setting.endswith(COMMAND_LINE) for change in changes)
+        return is_other_command and any(change.policy.refused for change in changes)
+
     def _find_changes(self, recorded: dict[str, Any], is_resized: bool) -> list[Change]:
         """Return what is known to have changed. Log the unknown too."""
         current = self.record["values"]

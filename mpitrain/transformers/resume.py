@@ -86,19 +86,17 @@ def plan_start(
 
 def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path | None) -> Start:
     args, record = trainer.args, _record(trainer, experiment)
-    output_dir, automatic = Path(args.output_dir), request is True
-    found = checkpoints.find_all(output_dir, quiet=not automatic)
+    output_dir = Path(args.output_dir)
+    automatic = request is True or request is None
+    found = checkpoints.find_all(output_dir, quiet=request is not True)
     record["start"] = found[0].start + 1 if found else 1
     if args.save_total_limit:
         checkpoints.order_for_rotation(found)
-    if not request and request is not None:
-        return Start(record)
-    if request is True or request is None:
+    if automatic:
         final = checkpoints.read_final(output_dir, found)
         if request is None:  # a new run, which only its own automatic restarts continue
-            found = [each for each in found if _is_of_this_job(each, record)]
-            final = final if final and _is_of_this_job(final, record) else None
-            automatic = True
+            found = [each for each in found if _is_of_this_call(each, experiment, record)]
+            final = final if final and _is_of_this_call(final, experiment, record) else None
         saved = newest = checkpoints.newest_complete(found)
         if final and _has_ended(final, record, automatic):
             if args.save_strategy == "no" and not (saved and _has_ended(saved, record, automatic)):
@@ -107,6 +105,8 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
                     return Start(record)
                 newest = None  # the checkpoint of an earlier stop does not protect the result
             saved = final
+    elif not request:
+        return Start(record)
     elif defect := checkpoints.find_defect(Path(request)):
         raise Damaged(f"cannot resume from {str(request)!r}: {defect}; name another one")
     else:
@@ -133,10 +133,15 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
     return Start(record, saved, finished)
 
 
-def _is_of_this_job(saved: Saved, record: dict[str, Any]) -> bool:
-    """Return whether this is an automatic restart of the call of `train` that wrote `saved`."""
-    is_restart = launch.is_restart_of(saved.record.get("restarts", {}))
-    return is_restart and saved.record["call"] == record["call"]
+def _is_of_this_call(saved: Saved, experiment: Experiment, record: dict[str, Any]) -> bool:
+    """Return whether this is an automatic restart of the call of `train` that wrote `saved`.
+
+    One job may train several runs in one directory, in one process or with a command for each.
+    """
+    if not launch.is_restart_of(saved.record.get("restarts", {})):
+        return False
+    is_same_call = saved.record["call"] == record["call"]
+    return is_same_call and not experiment.is_other_in_sweep(saved.record["experiment"])
 
 
 def _has_ended(saved: Saved, record: dict[str, Any], automatic: bool) -> bool:

@@ -485,7 +485,8 @@ def none_resumes_only_what_the_restarted_job_has_saved():
         stop("none", 6, none, **options)
     with as_start("7", 1):  # its first start has saved nothing
         step = stop("none", 2, none, **options)
-    with as_start("7", 2), warnings.catch_warnings():
+    dated = mock.patch.object(sys, "argv", [*sys.argv, "--run_name", "monday"])
+    with as_start("7", 2), dated, warnings.catch_warnings():
         warnings.simplefilter("error", mt.errors.MPITrainWarning)
         assert count_steps(make("none", **options), **none) == STEPS - step
     with as_start("8", 0):
@@ -500,6 +501,10 @@ def none_does_not_resume_another_run_of_the_job():
         stop("folds", 2, none, **options)
     with as_start("9", 1):  # the first fold has other data than the one that stopped
         assert count_steps(make("folds", **options), **none) == STEPS
+    with as_start("11", 0), mock.patch.object(sys, "argv", ["train.py", "--seed", "2"]):
+        stop("sweep", 2, none, seed=2)
+    with as_start("11", 1), mock.patch.object(sys, "argv", ["train.py", "--seed", "1"]):
+        assert count_steps(make("sweep", seed=1), **none) == STEPS
 
 
 @case
