@@ -23,6 +23,7 @@ RECIPES = [  # in one launch; those of FSDP2 need four ranks, and are in hsdp_tr
     "lightning_trainer",
     "lightning_cli",
     "lightning_hydra",
+    "hydra_template",
     "accelerate_loop",
     "diffusion_ema",
     "text_data",
