@@ -84,7 +84,7 @@ class MPITrainUserWarning(MPITrainWarning, UserWarning):
 
 
 class ResultWarning(MPITrainUserWarning):
-    """The trained model, the data or a checkpoint may be wrong."""
+    """The trained model, the data or a checkpoint is known to be harmed."""
 
 
 class MPITrainDeprecationWarning(MPITrainWarning, DeprecationWarning):

@@ -18,7 +18,7 @@ def get_logger(name: str) -> logging.Logger:
 
 
 def log_result(logger: logging.Logger, text: str, *values: object) -> None:
-    """Log that the result may be wrong, or raise if a filter of ours says so, at any log level."""
+    """Log a known harm to the result, or raise if a filter of ours says so, at any log level."""
     action = _find_action(text % values, ResultWarning, MPITrainWarning)
     if action == "error":
         raise ResultWarning(text % values)

@@ -56,6 +56,13 @@ def test_a_start_that_loads_another_directorys_checkpoint_begins_there(tmp_path)
     assert outcome.was_idle(tmp_path) == 0, "it has loaded nothing"
 
 
+def test_the_starts_of_release_af840808_are_counted_and_continued(tmp_path):
+    (tmp_path / "starts").write_text("0 requeued\n0\n40 loaded\n")
+    assert outcome.counted_starts(tmp_path) == [0, 40]
+    outcome.note_advanced(tmp_path)
+    assert outcome.counted_starts(tmp_path) == [40] and outcome.starts(tmp_path) == [0, 0, 40]
+
+
 def test_a_finished_run_that_is_started_again_gets_advice_for_any_program(tmp_path, capsys):
     verdict.begin(tmp_path)
     outcome.correct_start(tmp_path, 120)
