@@ -92,7 +92,7 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
     record["start"] = found[0].start + 1 if found else 1
     if args.save_total_limit:
         checkpoints.order_for_rotation(found)
-    if automatic:
+    if request is True or request is None:
         final = checkpoints.read_final(output_dir, found)
         if request is None:  # a new run, which only its own automatic restarts continue
             found = [each for each in found if _is_of_this_call(each, experiment, record)]
