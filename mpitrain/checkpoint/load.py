@@ -271,10 +271,6 @@ def _apply(comm, reader, parts, own):
             parts["extra"].update(extra)
     if is_resume(parts):
         _restore_generators(comm, reader, own)
-    batch = getattr(parts["data"], "global_batch", None)
-    before = (reader.document("owners") or {}).get("global_batch", batch)
-    if batch and batch != before:
-        LOG.info("the global batch was %s and is %s", before, batch)
 
 
 def _read_optimizer(reader, optimizer, model):

@@ -529,7 +529,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
 
         def state_dict() -> dict[str, Any]:
-            self._parts.strategy.log_open_round("stateful()")
             self.synchronize(gradients=False)
             self._pin_buckets()
             state = self.full_state_dict()
@@ -632,7 +631,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         A rank that has made fewer steps, in `join` or with ASP or Backup, copies their state from
         the rank that has made most. A program that passes them to `Checkpoints.load` and loops
-        over `sampler.epochs` need not call it.
+        over `sampler.epochs` need not call it. A step counter or a scheduler that is not derived
+        from torch's catches up only if it is registered.
 
         Args:
             *objects: Anything with `state_dict` and `load_state_dict`; None is ignored.

@@ -13,7 +13,6 @@ from mpitrain.synchronizers.diloco import DiLoCo, OuterSGD
 from mpitrain.synchronizers.inner.inner_settings import (
     OUTER_MOMENTUM,
     InnerSettings,
-    announce,
     check_known,
     convert,
 )
@@ -95,8 +94,6 @@ class OneBitDiLoCo:
             replicas = comm.node_count if self.between == "nodes" else comm.size
             conversion = partial(convert, replicas=replicas)
             rounds.settings = InnerSettings(tools.optimizer, conversion)
-            if comm.rank == 0:
-                announce(tools.optimizer, replicas)
         return rounds
 
 

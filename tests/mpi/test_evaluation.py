@@ -221,13 +221,14 @@ def test_a_teacher_is_averaged_and_a_constant_of_each_rank_is_not(start):
     assert run.model.own == dist.get_rank()
 
 
-def test_a_teacher_that_is_not_frozen_is_logged(caplog):
+def test_a_teacher_that_is_not_frozen_stays_with_its_rank():
     run = Run("optimizer", None, DILOCO, prepare=add_frozen)
     run.train(range(2))
-    run.model.teacher.copy_(run.model[2].bias.detach()).requires_grad_()
-    with caplog.at_level("INFO", "mpitrain"), warnings_with("'teacher'", 0):
+    own = run.model[2].bias.detach().clone()
+    run.model.teacher.copy_(own).requires_grad_()
+    with warnings_with("'teacher'", 0):
         run.method.close()
-    assert "'teacher' differs between ranks" in caplog.text
+    assert run.model.teacher.equal(own)
 
 
 def test_a_replaced_optimizer_is_noticed_and_accumulation_is_not(start):

@@ -1,7 +1,5 @@
 """Ranks at different steps resume where each was, and share registered schedulers and scalers."""
 
-import gc
-
 import pytest
 import torch
 from torch.utils.data import DataLoader
@@ -122,17 +120,11 @@ def test_a_second_optimizer_with_sharded_state_is_saved_whole(comm, shared_path)
     torch.testing.assert_close(loaded.full_state_dict()["state"], saved.full_state_dict()["state"])
 
 
-def test_a_scheduler_that_cannot_be_found_is_reported(comm):
+def test_an_unregistered_scheduler_is_found_with_a_deprecation(comm):
     model = torch.nn.Linear(2, 1)
     optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, comm)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     with pytest.warns(DeprecationWarning, match="searching the program .*register_state"):
         assert ("ExponentialLR", scheduler.state_dict()) in optimizer.companions.state()[1]
-    gc.freeze()
-    try:
-        with pytest.warns(UserWarning, match="scheduler that is not registered"):
-            optimizer.companions.state()
-    finally:
-        gc.unfreeze()
     with pytest.raises(mt.errors.UsageError, match=r"register_state\(0.1\): pass objects with"):
         optimizer.register_state(0.1)

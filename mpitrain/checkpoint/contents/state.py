@@ -28,7 +28,6 @@ from mpitrain.errors import UsageError
 from mpitrain.utils import torch_compat
 from mpitrain.utils.pieces import TensorPiece
 from mpitrain.utils.subclasses import is_wrapper
-from mpitrain.utils.user_code import warn
 
 STATEFUL = ("scheduler", "scaler", "data")  # the parts with state_dict and load_state_dict
 
@@ -64,7 +63,7 @@ def collect(rank, size, parts):
             if per_rank.is_collective(objects[name])}
     if optimizer is not None:
         state = _optimizer_state(optimizer, model, size)
-    named = _named_state(rank, {name: item for name, item in objects.items() if name not in once})
+    named = {name: per_rank.get_state(item) for name, item in objects.items() if name not in once}
     stored_once = _encode_states(once, collective)
     weights, buffers = None, {}
     if model is not None:
@@ -172,19 +171,6 @@ def _text_of(name, document):
         raise UsageError(f"{name} takes {len(text)} bytes as text, more than {LARGEST_TEXT}; hold "
                          "long lists as arrays or tensors")
     return text
-
-
-def _named_state(rank, objects):
-    named = {name: per_rank.get_state(item) for name, item in objects.items()}
-    for name, state in named.items():
-        item = objects[name]
-        is_empty = hasattr(item, "state_dict") and isinstance(state, dict) and not state
-        is_of_torch = type(item).__module__.startswith("torch.")  # as a disabled GradScaler
-        if rank == 0 and is_empty and not is_of_torch:
-            warn(f"state[{name!r}] has an empty state_dict(), so nothing of it is saved; leave it "
-                 "out if it has no state. A metric of torchmetrics needs metric.persistent(True)",
-                 stacklevel=2)
-    return named
 
 
 def _by_rank(parts, data, named):

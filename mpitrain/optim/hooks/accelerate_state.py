@@ -29,7 +29,7 @@ _hooked: WeakSet[Accelerator] = WeakSet()  # their hooks keep a CustomObjects al
 def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator) -> None:
     """Make `save_state` end the round and store `state`, and `load_state` load it. Local."""
     if not isinstance(state, FSDPState):
-        accelerator.register_save_state_pre_hook(lambda *_: _end_round(state))
+        accelerator.register_save_state_pre_hook(lambda *_: state.full_state_dict())
         if accelerator not in _hooked:
             _hooked.add(accelerator)
             CustomObjects(accelerator)
@@ -43,7 +43,7 @@ def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator
     name = "mpitrain_{}_shard_{}_of_{}.pt".format(number, *state._place)
 
     def save(models: list[torch.nn.Module], weights: object, folder: str) -> None:
-        _end_round(state)
+        state.full_state_dict()  # ends the round
         if state._strategy.rounds.local:
             _save_again(accelerator, models, state._optimizer, folder)
         if state.comm.rank == 0:
@@ -62,11 +62,6 @@ def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator
 
     accelerator.register_save_state_pre_hook(save)
     accelerator.register_load_state_pre_hook(load)
-
-
-def _end_round(state: RegisteredMethod) -> None:
-    state._strategy.log_open_round("save_state()", bool(state._stepped))
-    state.full_state_dict()
 
 
 def _start_empty(state: RegisteredMethod, folder: str) -> None:

@@ -441,7 +441,6 @@ class RegisteredMethod:
         """
 
         def state_dict() -> dict[str, Any]:
-            self._strategy.log_open_round("stateful()", bool(self._stepped))
             template = self._strategy.state.saved_template
             return pack(self.full_state_dict(), template, origin=self._origin)
 

@@ -12,12 +12,9 @@ from typing import Any
 
 import torch
 
-from mpitrain.gradients.bucket_assignment import prices
 from mpitrain.utils.protocols import Work
 
-BENCHMARK_STEP = 8  # the buckets are planned by then
-NBYTES = 1 << 20  # of the benchmark's message
-SHORT_NBYTES, SLOW_SECONDS = 32 << 10, 1e-3  # on so slow a link, long messages take seconds
+BENCHMARK_STEP, NBYTES = 8, 1 << 20  # released names without effect
 WARMUP_STEPS = 80  # bucket autotuning is over by then
 TRIALS, TRIAL_STEPS = 12, 4  # the first step of a trial is not timed
 MIN_SPEEDUP = 1.03  # less than this is noise
@@ -25,32 +22,19 @@ MIN_SPEEDUP = 1.03  # less than this is noise
 
 @dataclass
 class CompressionBenchmark:
-    """Times one message dense and compressed, and leaves the ratio in `gain`.
-
-    A released name: the library does not run it, and `name`, `remedy` and `warns` have no effect.
-    """
+    """Deprecated; it measures nothing, and exists so that programs that import it still run."""
 
     dense: Callable[[Any], Work]
     compressed: Callable[[Any], Work]
     all_reduce_max: Callable[[torch.Tensor], None]
     device: torch.device
     name: str
-    gain: float = 0.0  # dense time / compressed time; 0 until it is measured
+    gain: float = 0.0
     steps: int = 0
     remedy: str = "leave it out"
 
     def step(self, warns: bool) -> None:
         self.steps += 1
-        if self.steps != BENCHMARK_STEP:
-            return
-        for nbytes in (SHORT_NBYTES, NBYTES):
-            dense, compressed = (
-                prices.measured(start, self.all_reduce_max, nbytes, (nbytes,), device=self.device)
-                for start in (self.dense, self.compressed)
-            )
-            self.gain = dense(nbytes) / compressed(nbytes)
-            if self.gain > 1 and dense(nbytes) > SLOW_SECONDS:  # a longer one would gain more
-                break
 
 
 class CompressionTuner:

@@ -31,13 +31,11 @@ from mpitrain.utils.digests import are_close, digest, holds_floats, sketch
 from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.gpu_threads import gpu_type
-from mpitrain.utils.log import get_logger
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import is_wrapper
 from mpitrain.utils.torch_compat import unwrapped_name
 
 Named = Mapping[str, Tensor]
-LOG = get_logger(__name__)
 
 
 class ModelAverage:
@@ -302,12 +300,6 @@ class ModelAverage:
             param = self._params[name]
             if name in self._trained or not (name in per_rank or param.requires_grad):
                 apart[name] = param
-            elif name not in per_rank:
-                LOG.info(
-                    "parameter %r differs between ranks, and this optimizer does not train it: "
-                    "if it is a moving average, set requires_grad=False to have it averaged",
-                    name,
-                )
         return apart
 
     def _unchanged(self, among: Named) -> list[str]:

@@ -57,12 +57,10 @@ from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import sharding_ids
 from mpitrain.utils.flatten import FUSED_BYTES
 from mpitrain.utils.gpu_streams import SharedStreams, is_capturing
-from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import check_not_zero
 from mpitrain.utils.protocols import Channel, Comm
 from mpitrain.utils.torch_compat import never_compile
 
-LOG = get_logger(__name__)
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
 
 
@@ -189,10 +187,6 @@ class Strategy:
         self.needs_scale = feedback or any(each.needs_loss_scale for each in traits)
         self.keeps_state = feedback or any(each.state_names for each in traits)
         self._sync.may_scale |= self.needs_scale
-        nbytes = sum(x.nbytes for x in self._params if x.is_complex() and x.requires_grad)
-        if self._options["compressor"] and nbytes:
-            share = 100 * nbytes / self._nbytes
-            LOG.info("complex parameters are not compressed: %.0f %% of the model's bytes", share)
         self._tuner: CompressionTuner | None = None
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
         if self.codecs and not self.between_nodes:
@@ -539,15 +533,6 @@ class Strategy:
             self.rounds.cheap_saves.equalize_optimizer_state()
         elif averages_optimizer:
             average_optimizer_state(self._optimizer, self.metered_comm)
-
-    def log_open_round(self, caller: str, within_step: bool = False) -> None:
-        """Call it before another library's save. Whether that has copied weights is unknown."""
-        if not self.level or within_step and self.rounds.local and not self.model_average.active:
-            LOG.info(
-                "%s ends a round of local steps, which changes the weights: if the checkpoint has "
-                "copies that were taken before, first call synchronize() on all ranks",
-                caller,
-            )
 
     def continue_from(self, old: "Strategy") -> None:
         """Take over the state of a drained Strategy with other parameters and the same meter."""

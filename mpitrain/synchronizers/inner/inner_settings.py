@@ -13,7 +13,6 @@ import torch
 from torch.optim import SGD, Adam, AdamW
 
 from mpitrain.errors import UsageError
-from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import check_not_zero, state_holders
 from mpitrain.utils.user_code import warn
 
@@ -24,7 +23,6 @@ MUON_MOMENTUM = 0.8  # with less, Muon orthogonalizes mostly noise
 MAX_REPLICAS = 8  # beyond this, a higher rate loses more by drift than it gains
 Muon = getattr(torch.optim, "Muon", ())  # since torch 2.9
 Group = dict[str, Any]
-logger = get_logger(__name__)
 
 
 def update_rule(optimizer: Any) -> str | None:
@@ -80,13 +78,6 @@ def converted_values(
     if is_decoupled and "weight_decay" in group:
         values["weight_decay"] = group["weight_decay"] / noise  # it decays as fast as before
     return values
-
-
-def announce(optimizer: Any, replicas: int) -> None:
-    """Log what `convert` makes of the first parameter group."""
-    for member in state_holders(optimizer):
-        values = convert(member, member.param_groups[0], replicas)
-        logger.info("the synchronizer steps %s with %s", type(member).__name__, values)
 
 
 class InnerSettings:

@@ -83,13 +83,6 @@ class SchedulerSync:
         """Return the arguments of `load`."""
         groups, objects = self._optimizer.param_groups, self._objects()
         options = [{key: group[key] for key in group if key != "params"} for group in groups]
-        scheduled = any("initial_lr" in group for group in groups)
-        if scheduled and all(isinstance(item, GradScaler) for item in objects):
-            warn(
-                "the optimizer has an 'initial_lr' from a scheduler that is not registered, so "
-                "ranks that made fewer steps cannot catch up with its schedule: pass it, or an "
-                "object that holds your step counter, to optimizer.register_state()"
-            )
         states = [(_name(item), _picklable(item.state_dict())) for item in objects]
         return options, states, self._unregistered_state()
 

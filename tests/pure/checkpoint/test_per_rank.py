@@ -137,11 +137,10 @@ def test_a_dict_is_loaded_in_place(tmp_path):
     assert sums["c"].tolist() == [1]
 
 
-def test_an_object_without_state_is_reported(tmp_path):
-    with pytest.warns(UserWarning, match=r"state\['metric'\] has an empty state_dict"):
-        Checkpoints(tmp_path).save(1, state={"metric": Stream({})})
+def test_an_object_without_state_is_saved_quietly(tmp_path):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
+        Checkpoints(tmp_path).save(1, state={"metric": Stream({})})
         Checkpoints(tmp_path).save(2, state={"scaler": torch.amp.GradScaler(enabled=False)})
 
 

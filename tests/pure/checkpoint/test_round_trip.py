@@ -84,14 +84,6 @@ def test_a_dict_takes_any_dict_and_refuses_the_rest(tmp_path):
         round_trip(tmp_path, listing, {})
 
 
-def test_a_resume_names_a_changed_global_batch(tmp_path, caplog):
-    caplog.set_level("INFO", "mpitrain")
-    Checkpoints(tmp_path).save(1, data=mt.Sampler(640, 64))
-    for batch in (64, 63):
-        Checkpoints(tmp_path).load(data=mt.Sampler(640, batch))
-    assert [text[:33] for text in caplog.messages] == ["the global batch was 64 and is 63"]
-
-
 def test_a_dict_keeps_its_aliases_and_gets_the_saved_types(tmp_path):
     recent, scale = deque(), torch.nn.Parameter(torch.zeros(1))
     saved = {"recent": deque([1], 2), "scale": torch.nn.Parameter(torch.ones(1)), "c": Config(1)}

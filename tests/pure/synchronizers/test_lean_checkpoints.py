@@ -80,7 +80,7 @@ def resumed(name, method, options, folder):
 def test_the_other_method_continues_quietly_with_the_outer_momentum(name, method, tmp_path, caplog):
     found, expected = resumed(name, method, WRITTEN[name][1], tmp_path)
     assert found[0].equal(expected[0])
-    assert not [text for text in caplog.messages if "OneBitDiLoCo steps AdamW" not in text]
+    assert not caplog.messages
     for key, momentum in expected[1].items():  # LeanDiLoCo keeps 8 bits
         torch.testing.assert_close(found[1][key], momentum, rtol=0, atol=momentum.abs().max() / 64)
 

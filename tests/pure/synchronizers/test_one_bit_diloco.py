@@ -1,7 +1,6 @@
 """OneBitDiLoCo with threads as ranks, against one process in plain torch."""
 
 import copy
-import logging
 from functools import partial
 
 import pytest
@@ -217,16 +216,15 @@ def test_the_optimizer_steps_with_converted_settings(name, given, expected):
 @pytest.mark.parametrize(
     "nodes, between, factor", [((0, 0, 1), "nodes", 0.354), ((0,) * 9, "ranks", 0.707)]
 )
-def test_the_conversion_is_logged_and_is_no_warning(nodes, between, factor, caplog):
+def test_the_rate_grows_with_the_replicas_up_to_a_limit(nodes, between, factor):
     def program(comm):
-        net, method = network(), mt.OneBitDiLoCo(between=between)
-        mt.DistributedOptimizer(Adam(net.parameters(), 1.0), net, comm, synchronizer=method)
+        net, method, seen = network(), mt.OneBitDiLoCo(between=between), []
+        adam = Adam(net.parameters(), 1.0)
+        adam.register_step_pre_hook(lambda *_: seen.append(adam.param_groups[0]["lr"]))
+        mt.DistributedOptimizer(adam, net, comm, synchronizer=method).step()
+        assert seen == [pytest.approx(factor, abs=1e-3)]
 
-    caplog.set_level(logging.INFO, inner_settings.__name__)
     run(len(nodes), program, nodes=nodes)
-    (note,) = caplog.records
-    assert note.levelno == logging.INFO
-    assert note.args == ("Adam", {"lr": pytest.approx(factor, abs=1e-3), "betas": (0.1, 0.999)})
 
 
 def test_schedulers_closures_and_state_dicts_see_the_programs_settings():
