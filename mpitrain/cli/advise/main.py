@@ -8,7 +8,7 @@ from mpitrain import config
 from mpitrain.cli.advise import calibration, ranking, trace_profile
 from mpitrain.cli.advise.ranking import BASELINE, Prediction, best, check, predict_rows
 from mpitrain.cli.common import method_spec
-from mpitrain.cli.common.args import Parser, add_options
+from mpitrain.cli.common.args import Parser, add_options, check_at_least
 from mpitrain.cli.common.format import format_table
 from mpitrain.cli.describe.step import sizes
 from mpitrain.cli.perfmodel import constants, links, network, profiles
@@ -75,8 +75,7 @@ def resolve(args: Namespace) -> Namespace:
     args.sizes = sizes(args.ranks)
     if args.sizes[0] < 2:
         raise UsageError(f"--ranks={args.ranks!r}: one rank sends nothing; give 2 or more")
-    if args.per_node < 1:
-        raise UsageError(f"--per-node={args.per_node}: give at least 1")
+    check_at_least(args, per_node=1)
     if not args.cores > 0:
         raise UsageError(f"--cores={args.cores}: give the number of cores per node")
     if not 1 <= args.slow < 1000:

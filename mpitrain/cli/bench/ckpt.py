@@ -25,7 +25,7 @@ import time
 import numpy
 
 from mpitrain.checkpoint.storage import files
-from mpitrain.cli.common.args import BenchParser, parse_names
+from mpitrain.cli.common.args import BenchParser, check_at_least, parse_names
 from mpitrain.cli.common.statistics import median, quartiles, ratios
 from mpitrain.errors import UsageError
 
@@ -51,9 +51,7 @@ def check(argv):
     add("--cold", action="store_true", help="drop files from the page cache before they are read")
     add("--dtensors", action="store_true", help="shard each tensor over the ranks, as FSDP2 does")
     chosen = parser.parse(argv)
-    for option in ("mib", "tensors", "rounds"):
-        if getattr(chosen, option) < 1:
-            raise UsageError(f"--{option}={getattr(chosen, option)}: give at least 1")
+    check_at_least(chosen, mib=1, tensors=1, rounds=1)
     if os.path.exists(chosen.directory):
         raise UsageError(f"--directory={chosen.directory!r} is there already, and would be removed")
     chosen.peers = parse_names("peer", chosen.peers, PEERS)

@@ -21,7 +21,13 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from mpitrain.cli.bench.memory import RESET_PEAK, PeakMeter
-from mpitrain.cli.common.args import Parser, add_options, split_commas
+from mpitrain.cli.common.args import (
+    Parser,
+    add_options,
+    check_at_least,
+    check_writable_folder,
+    split_commas,
+)
 from mpitrain.cli.common.format import format_table
 from mpitrain.cli.common.statistics import ratios
 from mpitrain.comm.alone import Alone
@@ -56,19 +62,13 @@ def check(argv: list[str]) -> argparse.Namespace:
     folder = tempfile.gettempdir()
     add_options(parser, OPTIONS, chunks="64,auto,1", workers=2, directory=folder, **sizes)
     args = parser.parse(argv[1:])
-    for name, least in {
-        **dict.fromkeys(sizes, 1),
-        "workers": 0,
-        "samples": args.batch_size,
-    }.items():
-        if (value := getattr(args, name)) < least:
-            raise UsageError(f"--{name.replace('_', '-')} {value}: give at least {least}")
+    check_at_least(args, **dict.fromkeys(sizes, 1))
+    check_at_least(args, workers=0, samples=args.batch_size)
     args.chunks = split_commas(args.chunks) or [""]
     for word in args.chunks:
         if word != "auto" and not (word.isdecimal() and 1 <= int(word) <= args.samples):
             raise UsageError(f"--chunks {word!r}: give auto, or a number from 1 to {args.samples}")
-    if not (os.path.isdir(args.directory) and os.access(args.directory, os.W_OK)):
-        raise UsageError(f"--directory {args.directory!r}: give a directory that you can write to")
+    check_writable_folder("--directory", args.directory)
     if not RESET_PEAK.exists():
         raise UsageError(f"there is no {RESET_PEAK}: this benchmark needs Linux")
     return args

@@ -4,7 +4,6 @@ This module has the options and the report. `finetune_loop` trains, or `finetune
 """
 
 import json
-import math
 import shlex
 from argparse import Namespace
 from importlib.util import find_spec
@@ -12,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mpitrain import config
-from mpitrain.cli.common.args import BenchParser
+from mpitrain.cli.common.args import BenchParser, check_at_least, check_output_file
 from mpitrain.cli.common.statistics import median, quartiles
 from mpitrain.errors import UsageError
 
@@ -100,16 +99,13 @@ def _check_trainer(options: Namespace, parser: BenchParser) -> None:
 
 
 def _check_values(options: Namespace) -> None:
-    least = {"steps": 1, "batch": 1, "context": 2, "held_out": 1, "eval_from": 1, "eval_every": 1}
-    for name, bound in (least | {"lr": 0, "beta": 0, "pad": 0, "target": 0, "seed": 0}).items():
-        if not bound <= (value := getattr(options, name)) < math.inf:
-            raise UsageError(f"--{name.replace('_', '-')}={value}: give at least {bound}")
+    check_at_least(options, steps=1, batch=1, context=2, held_out=1, eval_from=1, eval_every=1)
+    check_at_least(options, lr=0, beta=0, pad=0, target=0, seed=0)
     if options.beta >= 1:
         raise UsageError(f"--beta={options.beta}: give less than 1")
     if options.data and not Path(options.data).is_file():
         raise UsageError(f"--data={options.data!r}: no such file")
-    if options.json and (Path(options.json).is_dir() or not Path(options.json).parent.is_dir()):
-        raise UsageError(f"--json={options.json!r}: give a file in a folder that exists")
+    check_output_file("--json", options.json)
     if find_spec("transformers") is None:
         raise UsageError("finetune needs Transformers: pip install 'mpitrain[transformers]'")
 

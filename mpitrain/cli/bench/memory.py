@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import ctypes
 import gc
-import os
 import re
 import shlex
 import shutil
@@ -25,7 +24,7 @@ from mpitrain.cli.bench import peers
 from mpitrain.cli.bench.memory_models import MODELS
 from mpitrain.cli.bench.provenance import provenance
 from mpitrain.cli.common import method_spec
-from mpitrain.cli.common.args import Parser, add_options
+from mpitrain.cli.common.args import Parser, add_options, check_at_least, check_writable_folder
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners import regions
 from mpitrain.gradients.schedule import TABLE as SCHEDULES
@@ -63,16 +62,14 @@ def check(argv: list[str]) -> argparse.Namespace:
     parser.set_defaults(**sizes)
     args = parser.parse(argv[1:])
     check_options(args, sizes)
-    if not (os.path.isdir(args.directory) and os.access(args.directory, os.W_OK) or args.no_resume):
-        raise UsageError(f"--directory {args.directory!r}: give a directory that you can write to")
+    if not args.no_resume:
+        check_writable_folder("--directory", args.directory)
     args.methods = {name: _options(name) for name in method_spec.split(args.methods)}
     return args
 
 
 def check_options(args: argparse.Namespace, sizes: dict[str, int]) -> None:
-    for name in sizes:
-        if getattr(args, name) < 1:
-            raise UsageError(f"--{name} {getattr(args, name)}: give at least 1")
+    check_at_least(args, **dict.fromkeys(sizes, 1))
     if not RESET_PEAK.exists():
         raise UsageError(f"there is no {RESET_PEAK}: this benchmark needs Linux")
 

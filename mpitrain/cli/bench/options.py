@@ -5,7 +5,7 @@ from pathlib import Path
 from mpitrain import config
 from mpitrain.cli.bench.contenders import BOUND, MAPPED, REPRODUCIBLE
 from mpitrain.cli.bench.report import baseline
-from mpitrain.cli.common.args import BenchParser, parse_names, parse_sizes
+from mpitrain.cli.common.args import BenchParser, check_at_least, parse_names, parse_sizes
 from mpitrain.collectives import TABLE
 from mpitrain.errors import UsageError
 
@@ -42,8 +42,7 @@ def _checked(options):
     config.check_choice("--device", options.device, ("cpu", "gpu"))
     if options.device == "gpu" and options.benchmark == "p2p":
         raise UsageError("--device=gpu: p2p is of host memory only; leave one out")
-    if options.pairs < 1:
-        raise UsageError(f"--pairs={options.pairs}: give at least 1")
+    check_at_least(options, pairs=1)
     options.sizes = parse_sizes(options.sizes)
     options.peers = parse_names("peer", options.peers, PEERS)
     collective = "broadcast" if options.benchmark == "p2p" else options.benchmark

@@ -6,7 +6,6 @@ This module has the options and the report. `recovery_jobs` runs the launchers, 
 
 import contextlib
 import json
-import os
 import random
 import shlex
 import signal
@@ -21,7 +20,13 @@ from typing import Any
 from mpitrain.cli.bench import recovery_jobs
 from mpitrain.cli.bench.provenance import local_provenance
 from mpitrain.cli.bench.recovery_jobs import CONTENDERS, PHASES, Job, JobFailed, Kill
-from mpitrain.cli.common.args import BenchParser, parse_names
+from mpitrain.cli.common.args import (
+    BenchParser,
+    check_at_least,
+    check_output_file,
+    check_writable_folder,
+    parse_names,
+)
 from mpitrain.cli.common.statistics import interval, median, quartiles, ratios
 from mpitrain.cli.launcher.command import find_mpi
 from mpitrain.cli.launcher.ranks import in_ranks
@@ -64,20 +69,15 @@ def check(argv: list[str]) -> Namespace:
 
 
 def _check_values(options: Namespace) -> None:
-    least = {"ranks": 2, "kills": 0, "every": 1, "width": 8, "pairs": 0, "block": 1}
-    for name, bound in least.items():
-        if (value := getattr(options, name)) < bound:
-            raise UsageError(f"--{name}={value}: give at least {bound}")
+    check_at_least(options, ranks=2, kills=0, every=1, width=8, pairs=0, block=1)
     if options.width % 8:
         raise UsageError(f"--width={options.width}: give a multiple of 8")
     if not options.contenders:
         raise UsageError(f"--contenders is empty: give some of {', '.join(CONTENDERS)}")
     if not options.kills and not options.pairs:
         raise UsageError("--kills=0 and --pairs=0 leave nothing to time: raise one")
-    if not (Path(options.dir).is_dir() and os.access(options.dir, os.W_OK | os.X_OK)):
-        raise UsageError(f"--dir={options.dir!r}: give a folder that exists and can be written")
-    if options.json and (Path(options.json).is_dir() or not Path(options.json).parent.is_dir()):
-        raise UsageError(f"--json={options.json!r}: give a file in a folder that exists")
+    check_writable_folder("--dir", options.dir)
+    check_output_file("--json", options.json)
     if resources.example_folder() is None:
         raise UsageError("jobs/train_text.py is missing from this installation; reinstall mpitrain")
     allocation = launch.allocation()

@@ -17,7 +17,13 @@ import numpy
 from mpitrain import config
 from mpitrain.cli.bench import stragglers
 from mpitrain.cli.bench.measure import Wrong
-from mpitrain.cli.common.args import BenchParser, parse_names, parse_size, split_commas
+from mpitrain.cli.common.args import (
+    BenchParser,
+    check_at_least,
+    parse_names,
+    parse_size,
+    split_commas,
+)
 from mpitrain.cli.common.statistics import interval, median, quartiles, ratios
 from mpitrain.cli.perfmodel import profiles
 from mpitrain.errors import UsageError
@@ -97,9 +103,7 @@ def _checked(chosen):
     chosen.pauses = stragglers.parse_pauses(chosen.pauses)
     if chosen.bucket_bytes != "auto":
         chosen.bucket_bytes = parse_size(chosen.bucket_bytes)
-    for option in ("rounds", "steps"):
-        if getattr(chosen, option) < 1:
-            raise UsageError(f"--{option}={getattr(chosen, option)}: give at least 1")
+    check_at_least(chosen, rounds=1, steps=1)
     return chosen
 
 

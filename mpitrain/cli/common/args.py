@@ -1,7 +1,10 @@
 """Argument parsing shared by the commands."""
 
 import argparse
+import math
+import os
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, NoReturn
 
 from mpitrain import config
@@ -54,6 +57,24 @@ def add_options(parser: argparse.ArgumentParser, helps: Mapping[str, str], **def
         if key.split() != flags:
             extra["metavar"] = key.split()[-1]
         parser.add_argument(*flags, default=default, help=text, **extra)
+
+
+def check_at_least(options: argparse.Namespace, **minimums: float) -> None:
+    """Raise UsageError for an option that is below its minimum, or not finite."""
+    for name, minimum in minimums.items():
+        if not minimum <= (value := getattr(options, name)) < math.inf:
+            raise UsageError(f"--{name.replace('_', '-')}={value}: give at least {minimum}")
+
+
+def check_writable_folder(flag: str, path: str) -> None:
+    if not (os.path.isdir(path) and os.access(path, os.W_OK | os.X_OK)):
+        raise UsageError(f"{flag}={path!r}: give a folder that exists and can be written")
+
+
+def check_output_file(flag: str, path: str) -> None:
+    """An empty `path` means that the option was not given."""
+    if path and (Path(path).is_dir() or not Path(path).parent.is_dir()):
+        raise UsageError(f"{flag}={path!r}: give a file in a folder that exists")
 
 
 def split_commas(text: str) -> list[str]:

@@ -13,7 +13,7 @@ from statistics import mean
 
 from mpitrain import config
 from mpitrain.cli.common import method_spec, optimizers
-from mpitrain.cli.common.args import add_options
+from mpitrain.cli.common.args import add_options, check_at_least
 from mpitrain.cli.common.format import format_size
 from mpitrain.cli.common.method_spec import DENSE
 from mpitrain.cli.common.plotting import pyplot
@@ -93,9 +93,7 @@ def parse(argv: Sequence[str]) -> Namespace:
     args.sizes = sizes(args.ranks)
     if not args.options or min(args.steps, args.seeds, args.batch, args.per_node) < 1:
         raise UsageError("give at least one method, rank, step, seed and sample")
-    for option in ("width", "context"):
-        if getattr(args, option) < 1:
-            raise UsageError(f"--{option}={getattr(args, option)}: give at least 1")
+    check_at_least(args, width=1, context=1)
     if not 0 <= args.rate < inf:
         raise UsageError(f"--rate={args.rate}: give a learning rate above 0, such as 0.004")
     config.check_choice("--task", args.task, TASKS)

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from itertools import accumulate
 
 from mpitrain import config
-from mpitrain.cli.common.args import Parser, parse_size, split_commas
+from mpitrain.cli.common.args import Parser, check_at_least, parse_size, split_commas
 from mpitrain.cli.common.plotting import finish, pyplot
 from mpitrain.cli.describe import bars
 from mpitrain.cli.describe.published import table as published_table
@@ -64,8 +64,7 @@ def parse(argv):
     config.check_names(names, TABLE, what="schedule")
     chosen.schedules = names
     chosen.sizes = sizes(chosen.ranks)
-    if chosen.per_node < 1:
-        raise UsageError(f"--per-node={chosen.per_node}: give at least 1")
+    check_at_least(chosen, per_node=1)
     if chosen.bucket_bytes != "auto":
         chosen.bucket_bytes = parse_size(chosen.bucket_bytes)
     return chosen

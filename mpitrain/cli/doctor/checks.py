@@ -50,9 +50,13 @@ def check_masks(ranks):
     return "PASS", f"each rank may use {_counted((len(r.mask) for r in ranks), 'core')}", ""
 
 
+def _count_cores(ranks):
+    return len({core for r in ranks for core in r.mask})
+
+
 def check_cores(ranks):
     for host, local in sorted(_by_host(ranks).items()):
-        cores = len({core for r in local for core in r.mask})
+        cores = _count_cores(local)
         threads = sum(r.threads for r in local)
         if threads > cores:
             share = cores // len(local)
@@ -150,7 +154,7 @@ def check_shared_memory(ranks):
         if len(local) > shared_memory.MOST:
             return ("WARN", f"{host} has {len(local)} ranks; shared memory supports "
                     f"{shared_memory.MOST}", "start fewer ranks with more threads each")
-        free, cores = local[0].shm_free, len({core for r in local for core in r.mask})
+        free, cores = local[0].shm_free, _count_cores(local)
         if free < (need := shared_memory.slots_nbytes(len(local), cores)):
             return ("WARN", f"{host} has {free >> 20} MiB free in /dev/shm after MPI_Init; its "
                     f"{len(local)} ranks need about {shared_memory.mib(need)} MiB more",

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from mpitrain import config
-from mpitrain.cli.common.args import Parser
+from mpitrain.cli.common.args import Parser, check_at_least
 from mpitrain.cli.submit import plan, render, restarts, shared_run
 from mpitrain.cli.submit.toml import read
 from mpitrain.errors import UsageError
@@ -172,8 +172,7 @@ def _options(argv):
     add("--dry-run", action="store_true", help="write and submit nothing, say what would be")
     add("--jobs", help="the folder of templates (default: jobs/ here, or what was installed)")
     options = parser.parse_args(argv)
-    if options.chain < 1:
-        raise UsageError(f"--chain={options.chain}: give at least 1")
+    check_at_least(options, chain=1)
     if options.array and not re.fullmatch(ARRAY, options.array):
         raise UsageError(f"--array={options.array!r}: give tasks, as 0-9, 1,3,5 or 0-9%2")
     return options

@@ -45,9 +45,9 @@ def test_wrong_samples_are_not_timed(tmp_path):
     "option, message",
     [
         ("--chunks=0", "--chunks '0': give auto"),
-        ("--samples=5", "--samples 5: give at least 16"),
-        ("--workers=-1", "--workers -1: give at least 0"),
-        ("--directory=missing", "'missing': give a directory"),
+        ("--samples=5", "--samples=5: give at least 16"),
+        ("--workers=-1", "--workers=-1: give at least 0"),
+        ("--directory=missing", "'missing': give a folder"),
     ],
 )
 def test_bad_options_are_refused(option, message):

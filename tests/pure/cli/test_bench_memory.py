@@ -12,8 +12,8 @@ from mpitrain.errors import UsageError
         (["--methods", "dilocco"], "diloco"),
         (["--methods", "ddp+dilocco"], "'dilocco'.*diloco"),
         (["--model", "lama"], "llama"),
-        (["--steps", "0"], "--steps 0: give at least 1"),
-        (["--directory", "missing"], "'missing': give a directory"),
+        (["--steps", "0"], "--steps=0: give at least 1"),
+        (["--directory", "missing"], "'missing': give a folder"),
     ],
 )
 def test_bad_options_are_refused(options, message):
