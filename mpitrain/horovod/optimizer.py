@@ -16,6 +16,7 @@ from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_ini
 from mpitrain.optim.double_reduction import DoubleReduction
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
 from mpitrain.utils.log import get_logger
+from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.torch_compat import never_compile
 
 FUSION_BYTES = 64 << 20  # bytes of gradients per all-reduce that is not overlapped
@@ -81,7 +82,7 @@ def _check_names(optimizer: torch.optim.Optimizer, named: list[Any]) -> None:
     duplicates = [name for name, count in Counter(name for name, _ in named).items() if count > 1]
     if duplicates:
         raise UsageError(f"named_parameters has {duplicates[0]!r} twice")
-    params = {id(p) for group in optimizer.param_groups for p in group["params"]}
+    params = set(map(id, parameters_of(optimizer)))
     if missing := params - {id(p) for _, p in named}:
         raise UsageError(f"named_parameters lacks {len(missing)} of the optimizer's parameters")
 

@@ -25,6 +25,7 @@ from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.utils.digests import are_close, has_mean, sketch
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.gpu_streams import HostCopy
+from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import values_of
 from mpitrain.utils.torch_compat import disable_dynamo, scale_if_any
@@ -89,8 +90,7 @@ class Hyperparameters:
     def __init__(self, optimizer: torch.optim.Optimizer, compare: Callable[[Any], None]) -> None:
         self.scale: object = None  # the loss scale of the last step
         self._optimizer, self._checksum = optimizer, Checksum(0, [], compare)
-        ids = (id(param) for group in optimizer.param_groups for param in group["params"])
-        self._indices = {param_id: index for index, param_id in enumerate(ids)}
+        self._indices = {id(param): index for index, param in enumerate(parameters_of(optimizer))}
         self._members: list[list[int]] = []
         self.follow_groups()
 
@@ -254,7 +254,7 @@ class DriftCheck:
     def _trained_by(self, optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
         if self.fired or self._comm.size == 1:
             return {}
-        params = (p for group in optimizer.param_groups for p in group["params"])
+        params = parameters_of(optimizer)
         return {self._names[id(p)]: p for p in params if p.requires_grad and id(p) in self._names}
 
     def _unclaimed(self) -> dict[str, torch.Tensor]:

@@ -40,6 +40,7 @@ from mpitrain.optim.step_checks import SameBatchesCheck
 from mpitrain.optim.updates import heap
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.protocol import traits_of
+from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import data_of
 from mpitrain.utils.torch_compat import disable_dynamo, never_compile
@@ -50,7 +51,7 @@ class ModelTensors:
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
         self.optimizer, self.model = optimizer, model
-        self.params = [param for group in optimizer.param_groups for param in group["params"]]
+        self.params = parameters_of(optimizer)
         self.names = replicas.names(model, self.params)
         self.ids, self.group_count = set(map(id, self.params)), len(optimizer.param_groups)
         self.parameters = dict(model.named_parameters())

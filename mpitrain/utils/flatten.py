@@ -50,12 +50,17 @@ def norm(flats: Iterable[Tensor]) -> float:
     return sum(value**2 for value in norms) ** 0.5
 
 
+def extent_of(tensor: Tensor) -> int:
+    """Return how many elements of its storage `tensor` spans, including any gaps."""
+    return sum((n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)) + 1
+
+
 def memory_of(tensor: Tensor) -> Tensor:
     """Return a view of the memory of `tensor` that has each element once."""
     tensor = values_of(tensor).detach()
     if 0 in tensor.stride():  # expanded
         tensor = tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
-    extent = sum((n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)) + 1
+    extent = extent_of(tensor)
     if 0 < extent < tensor.numel():  # overlapping windows
         return tensor.as_strided((extent,), (1,))
     return tensor

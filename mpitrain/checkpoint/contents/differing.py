@@ -23,6 +23,7 @@ from mpitrain.errors import Disagreement, SaveFailed
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import shard_position
 from mpitrain.utils.log import log_result
+from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.subclasses import data_of, is_quantized, plain_values
 
 WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
@@ -63,8 +64,8 @@ def _kept_equal(model: Any, optimizer: Any, size: int) -> set[str]:
     if model is None:
         return set()
     spans = getattr(getattr(optimizer, "comm", None), "size", 0) == size
-    groups = optimizer.param_groups if spans and hasattr(optimizer, "communication_plan") else []
-    ids = {id(param) for group in groups for param in group["params"]}
+    params = parameters_of(optimizer) if spans and hasattr(optimizer, "communication_plan") else []
+    ids = set(map(id, params))
     for ddp in model.modules():
         if isinstance(ddp, DistributedDataParallel) and ddp.process_group.size() == size:
             ignored = ddp.parameters_to_ignore

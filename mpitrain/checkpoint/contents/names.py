@@ -15,7 +15,7 @@ from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils import torch_compat
 from mpitrain.utils.log import log_result
-from mpitrain.utils.optimizer_list import is_zero, members_of
+from mpitrain.utils.optimizer_list import is_zero, members_of, parameters_of
 from mpitrain.utils.torch_compat import unwrapped_name as clean
 
 
@@ -190,7 +190,7 @@ def load_optimizer(saved, optimizer, model):
     optimizer.load_state_dict({"state": {numbers[name]: slots
                                          for name, slots in saved["state"].items()},
                                "param_groups": groups})
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    parameters = parameters_of(optimizer)
     state = optimizer.state
     for name, slots in saved["state"].items():
         held = state.get(parameters[numbers[name]]) or {}  # not there: in pieces elsewhere

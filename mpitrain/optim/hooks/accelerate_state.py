@@ -18,7 +18,7 @@ from mpitrain.errors import Mismatch, UsageError
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.optim.hooks.registered import RegisteredMethod
 from mpitrain.utils.log import get_logger
-from mpitrain.utils.optimizer_list import members_of
+from mpitrain.utils.optimizer_list import members_of, parameters_of
 from mpitrain.utils.private_names import needs
 
 LOG = get_logger(__name__)
@@ -105,7 +105,7 @@ class CustomObjects:
 def _save_again(accelerator: Accelerator, models: list[Any], optimizer: Any, folder: str) -> None:
     """Replace the files that Accelerate wrote before the replicas were averaged."""
     plugin = accelerator.state.fsdp_plugin
-    trained = {param for group in optimizer.param_groups for param in group["params"]}
+    trained = set(parameters_of(optimizer))
     for index, model in enumerate(models):
         if not trained.isdisjoint(model.parameters()):
             save_fsdp_model(plugin, accelerator, model, folder, index)

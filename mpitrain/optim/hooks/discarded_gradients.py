@@ -14,6 +14,7 @@ from torch.optim.optimizer import Optimizer
 from mpitrain.compressors.error_feedback import ParamState, ResidualBuffer
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import shard_of
+from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.torch_compat import version_of
 
 
@@ -43,8 +44,8 @@ class DiscardedGradients:
         return version_of(param), 0 if id(param) in self._optimized else digest(shard_of(param))
 
     def before_step(self, optimizer: Optimizer) -> None:
-        groups, self._has_optimizer = optimizer.param_groups, True
-        stepped = {id(p) for group in groups for p in group["params"] if p.grad is not None}
+        self._has_optimizer = True
+        stepped = {id(p) for p in parameters_of(optimizer) if p.grad is not None}
         self._optimized |= stepped.intersection(map(id, self._params))
         self.forget(index for index in self._versions if id(self._params[index]) in stepped)
 

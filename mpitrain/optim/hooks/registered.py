@@ -574,9 +574,7 @@ def _replaces_step(method: object) -> UsageError:
 def _check_optimizer(optimizer: Optimizer, named: Parameters) -> None:
     """Raise UsageError unless `optimizer` can take local steps for exactly these parameters."""
     check_not_zero(optimizer)
-    stepped = {
-        id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad
-    }
+    stepped = {id(p) for p in parameters_of(optimizer) if p.requires_grad}
     if names := [name for name, param in named.items() if id(param) not in stepped]:
         raise UsageError(
             f"the optimizer lacks parameter {names[0]!r}, and a synchronizer needs the whole "

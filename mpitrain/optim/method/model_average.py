@@ -29,7 +29,7 @@ from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import JobRounds, Rounds
 from mpitrain.utils.digests import are_close, digest, holds_floats, sketch
 from mpitrain.utils.dtensors import by_sharding
-from mpitrain.utils.flatten import memory_of
+from mpitrain.utils.flatten import extent_of, memory_of
 from mpitrain.utils.gpu_threads import gpu_type
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import is_wrapper
@@ -363,8 +363,7 @@ def _by_memory(tensors: Named) -> list[Named]:
         if not groups or memory.data_ptr() >= end:
             groups.append({})
         groups[-1][name] = tensors[name]
-        last = sum((n - 1) * step for n, step in zip(memory.shape, memory.stride(), strict=True))
-        end = max(end, memory.data_ptr() + (last + 1) * memory.itemsize)
+        end = max(end, memory.data_ptr() + extent_of(memory) * memory.itemsize)
     return [*groups, wrappers]
 
 

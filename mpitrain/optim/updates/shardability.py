@@ -27,6 +27,7 @@ from torch.optim import Optimizer
 
 from mpitrain.gradients.arena import flat_view
 from mpitrain.optim.updates.twin import Options, clone, copy_attributes, fresh, options_of, step
+from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.subclasses import is_wrapper
 from mpitrain.utils.torch_compat import (
     TorchDispatchMode,
@@ -84,7 +85,7 @@ class _HiddenNames:
 
 def static_objection(optimizer: Optimizer) -> str | None:
     """Return why the update cannot be split, as far as that is visible without a trial."""
-    params = [param for group in optimizer.param_groups for param in group["params"]]
+    params = parameters_of(optimizer)
     ids = set(map(id, params))
     for name, value in own_attributes(optimizer).items():
         if not _is_plain(value, ids):

@@ -25,6 +25,7 @@ from mpitrain.gradients.awaited import Waiter
 from mpitrain.optim.updates import shards, twin
 from mpitrain.optim.updates.keepers import Pieces, gradient_of
 from mpitrain.optim.updates.lasting import Lasting
+from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.torch_compat import storage_id, storage_use_count
 
 
@@ -215,7 +216,7 @@ class Sharded(Lasting):
         finally:
             self._asked = False
         if self._in_pieces:
-            params = (param for group in self.inner.param_groups for param in group["params"])
+            params = parameters_of(self.inner)
             place = {id(param): number for number, param in enumerate(params)}
             known = [place.get(id(param)) for param in self.gradients.params]
             plain["state"] = {known[index]: has for index, has in self._whole(self._pieces)

@@ -15,6 +15,7 @@ import torch
 from torch.nn import Parameter
 from torch.overrides import TorchFunctionMode
 
+from mpitrain.utils.flatten import extent_of
 from mpitrain.utils.torch_compat import (
     TorchDispatchMode,
     top_dispatch_mode,
@@ -117,5 +118,4 @@ def _readable(tensor):
 def _memory(tensor):
     """Return the first byte of a tensor, and the one behind its last."""
     first = tensor.data_ptr()
-    reach = sum((n - 1) * stride for n, stride in zip(tensor.shape, tensor.stride(), strict=True))
-    return first, first + (reach + 1) * tensor.element_size()
+    return first, first + extent_of(tensor) * tensor.element_size()
