@@ -86,7 +86,7 @@ def load_parts(comm, index, parts, own=()):
     own: the program's own streams, by name; see `streams`. Returns the document `settings`.
     """
     with contextlib.ExitStack() as stack:
-        for item in parts["optimizer"], *(parts.get("state") or {}).values():
+        for item in parts["optimizer"], *parts["state"].values():
             stack.enter_context(divided.keeping_pieces(item, comm.size))
         return _load_parts(comm, index, parts, own)
 
@@ -219,7 +219,7 @@ def _own_buffers(comm, reader, parts):
 
 def is_resume(parts):
     """Return whether a load of `parts` continues training."""
-    in_state = any(isinstance(item, Optimizer) for item in (parts.get("state") or {}).values())
+    in_state = any(isinstance(item, Optimizer) for item in parts["state"].values())
     return in_state or any(parts[part] is not None for part in ("optimizer", *STATEFUL))
 
 
@@ -260,8 +260,8 @@ def _apply(comm, reader, parts, own):
             with loading(part):
                 _load_object(comm, reader, parts[part], per_rank.FOLDER + part,
                              reader.document(part)["state"])
-    document = reader.document("state") if parts.get("state") else None
-    for name, item in (parts.get("state") or {}).items():
+    document = reader.document("state") if parts["state"] else None
+    for name, item in parts["state"].items():
         with loading(f"state[{name!r}]"):
             _load_object(comm, reader, item, per_rank.path_of(name), document[name])
     if parts["extra"] is not None:

@@ -28,6 +28,6 @@ def own_rank() -> int:
     return ranks.in_job()[0]
 
 
-def need_all(model: object, state: Mapping[str, object] | None) -> bool:
+def need_all(model: object, state: Mapping[str, object]) -> bool:
     """Return whether these arguments of `save` or `load` cannot be handled by one rank."""
-    return dtensors.is_sharded(model) or any(map(per_rank.is_collective, (state or {}).values()))
+    return dtensors.is_sharded(model) or any(map(per_rank.is_collective, state.values()))

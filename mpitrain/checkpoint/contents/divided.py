@@ -33,7 +33,7 @@ def keeping_pieces(item: object, size: int | None = None) -> Iterator[None]:
 
 def gather_pieces(parts: Mapping[str, Any], size: int) -> None:
     """Make the state whole after a save or a load, for a later `state_dict()`. Collective."""
-    objects = parts.get("state") or {}
+    objects = parts["state"]
     for item in parts["optimizer"], *(objects[name] for name in sorted(objects)):
         for member in _members_with_pieces(item, size):
             if hasattr(member, "_gather_pieces"):

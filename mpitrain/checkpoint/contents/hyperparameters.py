@@ -70,7 +70,7 @@ def settings_of(parts: Mapping[str, Any]) -> list["Settings"]:
     members = enumerate(members_of(parts["optimizer"]))
     items = {f"optimizer[{n}]" if n else "optimizer": each for n, each in members}
     items["scheduler"] = parts["scheduler"]
-    for name, item in (parts.get("state") or {}).items():
+    for name, item in parts["state"].items():
         if name.startswith("scheduler["):  # see `with_schedulers`
             items[name] = item
         elif isinstance(unwrapped_scheduler(item), Optimizer | LRScheduler):

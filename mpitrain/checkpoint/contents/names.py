@@ -204,7 +204,7 @@ def owner_classes(parts, by_layout=False):
 
     by_layout: Describe a scheduler by its base class in torch and its attributes, not by its name.
     """
-    items = {f"state[{name!r}]": item for name, item in (parts.get("state") or {}).items()}
+    items = {f"state[{name!r}]": item for name, item in parts["state"].items()}
     items["the scheduler"] = parts.get("scheduler")
     return {label: kind for label, item in items.items() if (kind := _owner_class(item, by_layout))}
 

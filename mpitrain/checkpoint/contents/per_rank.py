@@ -59,11 +59,12 @@ def check_objects(objects: object) -> None:
 def with_schedulers(scheduler: Any, objects: Any) -> tuple[Any, Any]:
     """Return the arguments `scheduler` and `state`, with all but one scheduler in `state`."""
     check_objects(objects)
+    objects = objects or {}
     if hasattr(scheduler, "state_dict") or not isinstance(scheduler, list | tuple):
         return scheduler, objects
     others = {f"scheduler[{number}]": each for number, each in enumerate(scheduler) if number}
     check_objects(others)
-    return next(iter(scheduler), None), {**others, **(objects or {})}
+    return next(iter(scheduler), None), {**others, **objects}
 
 
 def is_collective(item: object) -> bool:

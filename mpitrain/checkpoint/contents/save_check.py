@@ -30,7 +30,7 @@ _watched: WeakSet[Optimizer] = WeakSet()
 def find_refusals(parts: Mapping[str, Any]) -> Iterator[UsageError]:
     """Yield the error of each of these arguments that cannot be saved. Local; never raises."""
     items = {name: item for name, item in parts.items() if item is not None and name != "state"}
-    items |= {f"state/{name}": item for name, item in (parts["state"] or {}).items()}
+    items |= {f"state/{name}": item for name, item in parts["state"].items()}
     for name, item in items.items():
         try:
             state, tensors = _read_state(name, item, parts["model"]), Tensors()
@@ -48,7 +48,7 @@ def find_refusals(parts: Mapping[str, Any]) -> Iterator[UsageError]:
 
 def watch_optimizers(parts: Mapping[str, Any]) -> None:
     """Make the first step raise UsageError if it creates tensors that a load cannot restore."""
-    for item in *members_of(parts["optimizer"]), *(parts["state"] or {}).values():
+    for item in *members_of(parts["optimizer"]), *parts["state"].values():
         inner = getattr(item, "inner", item) if isinstance(item, Optimizer) else None
         if isinstance(inner, Optimizer) and not has_known_step(inner) and inner not in _watched:
             _watched.add(inner)

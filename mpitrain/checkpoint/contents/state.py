@@ -57,7 +57,7 @@ def collect(rank, size, parts):
     """
     shared, own, documents = Tensors(), Tensors(), {}
     model, optimizer = parts["model"], parts["optimizer"]
-    objects, collective = parts.get("state") or {}, Tensors()
+    objects, collective = parts["state"], Tensors()
     # First what communicates: nothing has gone wrong here yet. It may average model and optimizer.
     once = {name: _full_state(objects[name], size) for name in sorted(objects)
             if per_rank.is_collective(objects[name])}

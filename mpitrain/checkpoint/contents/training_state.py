@@ -16,7 +16,7 @@ class TrainingState:
 
     def __init__(self, parts: Mapping[str, Any], streams: Mapping[str, Any]) -> None:
         optimizer, scheduler, scaler = parts["optimizer"], parts["scheduler"], parts["scaler"]
-        named = list((parts["state"] or {}).values())
+        named = list(parts["state"].values())
         schedulers = [item for item in named if isinstance(item, LRScheduler)]
         # The state of a compressor or synchronizer goes with the optimizer's tensors.
         local = [item for item in named if not per_rank.is_collective(item)]
