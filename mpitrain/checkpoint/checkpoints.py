@@ -112,7 +112,6 @@ class Checkpoints:
         self._has_written = False  # since the last load; step 0 does not count
         self._differing = []  # tensors that differ between ranks, of which a warning has told
         self._warned_of_blocking = self._warned_of_alone = False
-        self._is_for_resuming = False  # whether a restart should load the last save
         self._coherent = coherent
         self._choose_writers()
         self._snapshots = None if local is None else Snapshots(
@@ -168,7 +167,8 @@ class Checkpoints:
         if not blocking and self.mode == "collective":
             raise UsageError("blocking=False cannot be used with mode='collective', because the "
                              "background writer processes have no MPI; use mode='shared'")
-        self._is_for_resuming = resumes.is_for_resuming(self._directory.path, optimizer is not None)
+        if self._comm.rank == 0:
+            resumes.note_checkpoints_save(self._directory.path, step, is_resume(parts))
         if not blocking and self._can_hand_over(model):
             return self._hand_over(step, parts)
         name = save_now(self._comm, self._directory, self.mode, step, parts, self._single_writer,
@@ -181,12 +181,7 @@ class Checkpoints:
         if self._snapshots:
             self._snapshots.saved(step)
         self._gather_pieces(parts)
-        self._note_save(step)
         return self._directory.file(name)
-
-    def _note_save(self, step):
-        if self._is_for_resuming and self._comm.rank == 0:
-            resumes.note_save(self._directory.path, step, "call load() in every start")
 
     def _gather_pieces(self, parts):
         if not self._keep_divided:
@@ -290,14 +285,15 @@ class Checkpoints:
             for refusal in find_refusals(parts):
                 if self._comm.rank == 0:
                     LOG.warning("save() will refuse these objects: %s", refusal)
-            resumes.note_load(self._directory.path, 0)
+            if self._comm.rank == 0:
+                resumes.note_load(self._directory.path, 0, is_resume=is_resume(parts))
             return 0
         if hasattr(data, "follow_state"):
             training.loaded()
         if optimizer is not None:
             self._comm.note_step(index.step, saved=True)
         if self._comm.rank == 0:
-            self._note_load(index, details, optimizer is not None, verify)
+            self._note_load(index, details, parts, verify)
         return index.step
 
     def close(self):
@@ -349,7 +345,7 @@ class Checkpoints:
         with self._comm.announce("a checkpoint"):
             hyperparameters.resolve(settings, records, keep_settings, warns=self._comm.rank == 0)
 
-    def _note_load(self, index, details, has_optimizer, verified):
+    def _note_load(self, index, details, parts, verified):
         """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""
         run_dir = environment().run_dir
         self._claims.begin()
@@ -358,8 +354,8 @@ class Checkpoints:
                 outcome.note_snapshot(run_dir, index.step)
             resumes.note_snapshot(self._directory.path)
         else:
-            resumes.note_load(self._directory.path, index.step)
-            if has_optimizer and run_dir:
+            resumes.note_load(self._directory.path, index.step, is_resume=is_resume(parts))
+            if parts["optimizer"] is not None and run_dir:
                 outcome.correct_start(run_dir, index.step)
             if verified:
                 self._pruner.trust(index.name, verified=True)
@@ -484,7 +480,6 @@ class Checkpoints:
             raise SaveFailed(error)
         if self._comm.rank == 0:
             self._pruner.trust(task.name)
-        self._note_save(task.step)
         if self._snapshots:
             self._snapshots.saved(task.step)
 

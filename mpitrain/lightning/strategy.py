@@ -243,7 +243,13 @@ class MPITrainStrategy(DDPStrategy):
             steps.note_loaded(self._step)
             if self._position is not None and self.is_global_zero:
                 self._monitor.resumed(self._step)
-                resumes.note_load(os.path.dirname(str(self._trainer.ckpt_path)), self._step)
+                self._note_load()
+
+    def _note_load(self) -> None:
+        """Saves count as the root's, wherever a `ModelCheckpoint` puts them."""
+        root, path = self._trainer.default_root_dir, str(self._trainer.ckpt_path)
+        directory = root if path in read_history(root) else os.path.dirname(path)
+        resumes.note_load(directory, self._step, is_newest=path == self._newest)
 
     def on_exception(self, exception: BaseException) -> None:
         if self._monitor is not None:

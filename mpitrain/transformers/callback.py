@@ -146,7 +146,8 @@ class Callback(TrainerCallback):
             self._monitor.resumed(state.global_step)
             self._override("eval_on_start", False)  # early stopping would count it
             if self._trainer.is_world_process_zero():
-                resumes.note_load(start.saved.folder.parent, state.global_step)
+                directory = start.saved.folder.parent
+                resumes.note_load(directory, state.global_step, is_newest=start.is_newest)
         if start.saved and start.saved.folder.name == checkpoints.FINAL and start.finished:
             raise _NothingToTrain
         self._register(kwargs["optimizer"].optimizer)

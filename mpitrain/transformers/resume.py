@@ -60,6 +60,7 @@ class Start(NamedTuple):
     record: dict[str, Any]  # for its checkpoints
     saved: Saved | None = None  # what it loads
     finished: bool = False
+    is_newest: bool = True  # False if the program has named `saved`
 
 
 def say(trainer: Trainer, text: str) -> None:
@@ -130,7 +131,7 @@ def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path |
             raise
         LOG.info("replacing the run in %s, which has no checkpoint", output_dir)
         return Start(record)
-    return Start(record, saved, finished)
+    return Start(record, saved, finished, is_newest=automatic)
 
 
 def _is_of_this_call(saved: Saved, experiment: Experiment, record: dict[str, Any]) -> bool:

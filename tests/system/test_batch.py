@@ -37,4 +37,5 @@ def test_three_restarts_that_do_not_resume_end_the_job(environ, tmp_path, max_re
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     text = subprocess.run(command, cwd=tmp_path, env=environ, timeout=LIMIT, **options).stdout
     assert text.count("ResultWarning: this automatic restart did not load step 5") == 3, text
+    assert ("not restarted: 3 restarts in a row" in text) == bool(max_restarts)
     assert text.count("outcome: ") == outcomes and "outcome: stop: 3 restarts in a row" in text

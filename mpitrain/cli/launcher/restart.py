@@ -186,7 +186,8 @@ class Launch:
                 job.run_dir, Outcome(FAILED, f"{verdict.describe(job, code)}; {repeated}")
             )
             return False
-        if resumes.why_to_stop(job.run_dir):
+        if reason := resumes.why_to_stop(job.run_dir):
+            say(f"not restarted: {reason}")
             return False
         if number == limit:
             say(f"not restarted: --max-restarts {limit} is reached")

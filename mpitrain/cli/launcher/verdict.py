@@ -73,6 +73,8 @@ def settle(job, code, restarted=False):
     planned = code == 0 or (request is not None and request.verdict == REQUEUE)
     if first.verdict == REQUEUE and planned and not step:  # it may write checkpoints of its own
         outcome.note_requeued(job.run_dir)
+    if first.verdict == REQUEUE and code == 0 and not (request or left):
+        resumes.note_unasked_exit(job.run_dir)
     result = outcome.worth_another(first, outcome.counted_starts(job.run_dir), step)
     if reason := resumes.why_to_stop(job.run_dir):
         resumes.reset(job.run_dir)  # for the next job, which a person starts

@@ -708,8 +708,7 @@ def repeated_restart():
     """Of two requeues, only the one that loads nothing warns."""
     (run_dir := out / "repeated-job").mkdir(exist_ok=True)
     for count, resume in enumerate([True, True, False]):
-        resumes._loaded.clear()
-        resumes._written.clear()
+        resumes._start = resumes.ThisStart()
         job = {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": str(count)}
         with (
             mock.patch.dict(os.environ, job, MPITRAIN_RUN_DIR=str(run_dir)),
@@ -722,6 +721,32 @@ def repeated_restart():
         (run_dir / "stop").unlink(missing_ok=True)
         warned = any("pass resume=True" in str(each.message) for each in caught)
         assert warned == (RANK == 0 and not resume)
+
+
+def restart_with_shared_checkpoint_folder():
+    """An earlier fold has higher steps in the folder, and is loaded first."""
+    (run_dir := out / "folds-job").mkdir(exist_ok=True)
+    for count in range(3):
+        resumes._start = resumes.ThisStart()
+        job = {"SLURM_JOB_ID": "8", "SLURM_RESTART_COUNT": str(count)}
+        with mock.patch.dict(os.environ, job, MPITRAIN_RUN_DIR=str(run_dir)):
+            resumes.note_load(out / "fold models", 99)
+            saver = ModelCheckpoint(out / "fold models", every_n_train_steps=1)
+            options = {"callbacks": [saver], "enable_checkpointing": True}
+            with warnings.catch_warnings(), contextlib.suppress(InterruptedError):
+                warnings.simplefilter("error", mt.errors.ResultWarning)
+                fit("fold", Crashing(2 * count + 2), RESUME, **options)
+        dist.barrier()
+
+
+class Crashing(Module):
+    def __init__(self, step):
+        super().__init__()
+        self.last_step = step
+
+    def on_train_batch_start(self, batch, index):
+        if self.global_step == self.last_step:
+            raise InterruptedError
 
 
 def check_stops(start):

@@ -472,8 +472,7 @@ def without_saves_a_stopped_run_resumes_and_a_finished_one_trains_again():
 
 def as_start(job, count):
     """Let the calls within be those of a start of Slurm's `job`, after `count` requeues."""
-    resumes._loaded.clear()
-    resumes._written.clear()
+    resumes._start = resumes.ThisStart()
     experiment._results.clear()
     return mock.patch.dict(os.environ, SLURM_JOB_ID=job, SLURM_RESTART_COUNT=str(count))
 
