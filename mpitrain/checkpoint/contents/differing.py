@@ -117,14 +117,16 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
 def report(paths: list[str], parts: Mapping[str, Any], size: int) -> bool:
     """Log the `paths` of tensors that differ; warn, and return True, if replicas have diverged.
 
-    Some parameters may be each rank's own, but not all, nor those that training keeps equal.
+    Some parameters may be each rank's own, but not those that training keeps equal. Most of them
+    may, as with experts, if the optimizer's state shows that an equal one is trained too.
     """
-    model = parts["model"]
+    model, optimizer = parts["model"], parts["optimizer"]
     named = () if model is None else unwrapped(model).named_parameters()
-    trained = {quoted(clean(name)) for name, param in named if param.requires_grad}
-    differing = trained & {path.removeprefix("/model/") for path in paths}
-    if differing != trained:
-        differing &= _kept_equal(model, parts["optimizer"], size)
+    trained = {quoted(clean(name)): param for name, param in named if param.requires_grad}
+    differing = trained.keys() & {path.removeprefix("/model/") for path in paths}
+    equal = [param for name, param in trained.items() if name not in differing]
+    if len(differing) <= len(equal) or getattr(optimizer, "state", {}).keys() & equal:
+        differing &= _kept_equal(model, optimizer, size)
     if not differing:
         LOG.info("the ranks differ in %s, so each rank's values are saved", paths[0])
         return False
