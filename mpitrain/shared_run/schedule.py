@@ -1,7 +1,8 @@
 """Warns if a job's learning rate schedule starts again, although the run's rate has fallen.
 
-A checkpoint records at which of its own steps the saving job had its highest rate, and its last
-rate. A schedule that follows the run does not return to that rate at the same step of a later job.
+A checkpoint records the saving job's last rate, and the peak from which that has fallen. When a
+new job's rate first stops rising, it is near the last rate if the schedule follows the run, and
+near that peak if the schedule has started again.
 """
 
 import math
@@ -10,7 +11,8 @@ from typing import Any
 from mpitrain.shared_run.member import LOG
 from mpitrain.utils.log import log_result
 
-TOLERANCE = 1e-6  # of the fall of the rate
+TOLERANCE = 0.05  # the distance to the earlier peak, relative to that to the continued rate
+BATCH_EXPONENTS = 0, 0.5, 1  # a rate may be scaled with this power of the batch size
 
 
 class ScheduleCheck:
@@ -20,6 +22,7 @@ class ScheduleCheck:
         self.loaded: dict[str, float] = {}  # the `record` of the checkpoint, if it has one
         self._own: dict[str, float] = {}
         self._steps = 0
+        self._has_peaked = False
 
     def record(self) -> dict[str, float]:
         """Return what a checkpoint stores. A job that has not trained passes on the loaded one."""
@@ -31,10 +34,13 @@ class ScheduleCheck:
         rate = _relative_rate(groups)
         if rate is None or self._steps == 1:  # a program may set the rate only after a step
             return
-        if rate > self._own.get("peak", -math.inf):
-            self._own = {"peak": rate, "peak step": self._steps}
+        is_rising = rate > self._own.get("last", -math.inf)
         self._own |= {"last": rate, "batch": batch_size}
-        if self._steps == self.loaded.get("peak step") and self._repeats_peak(rate, batch_size):
+        if is_rising:
+            self._own["peak"] = rate
+            return
+        had_peaked, self._has_peaked = self._has_peaked, True
+        if self.loaded and not had_peaked and self._repeats_peak():
             log_result(
                 LOG,
                 "the learning rate schedule has started again in this job: at %.0f %% of the run, "
@@ -43,12 +49,11 @@ class ScheduleCheck:
                 100 * progress,
             )
 
-    def _repeats_peak(self, rate: float, batch_size: int) -> bool:
-        saved = self.loaded
-        scale = max(1, batch_size / saved["batch"])  # a larger batch may have a higher rate
-        fall = saved["peak"] - saved["last"] * scale
-        has_fallen = fall > TOLERANCE * saved["peak"]
-        return has_fallen and abs(rate - saved["peak"]) <= TOLERANCE * fall
+    def _repeats_peak(self) -> bool:
+        saved, peak = self.loaded, self._own["peak"]
+        ratio = self._own["batch"] / saved["batch"]
+        distance = min(abs(peak - saved["last"] * ratio**power) for power in BATCH_EXPONENTS)
+        return abs(peak - saved["peak"]) < TOLERANCE * distance
 
 
 def _relative_rate(groups: list[dict[str, Any]]) -> float | None:

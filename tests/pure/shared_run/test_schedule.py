@@ -16,6 +16,8 @@ FOLLOWING = {
     "constant": lambda *_: 1,
     "cosine": lambda _, progress: 1 + math.cos(math.pi * progress),
     "cycles": lambda _, progress: 1 + math.cos(math.pi * (progress % 0.35) / 0.35),
+    "triangles": lambda _, progress: 0.1 + abs(progress % 0.36 - 0.18),
+    "halved": lambda _, progress: 0.5 ** (progress > 0.1),
     "warm-up": lambda _, progress: min(2 * progress, 1),
     "warm-up of each job": lambda step, _: min(step / 10, 1),
     "that and decay": lambda step, progress: min(step / 10, 1) * (1 - progress),
@@ -42,6 +44,16 @@ def train_jobs(schedule, batches, scales_initial_rate):
 @pytest.mark.parametrize("name", RESTARTING)
 def test_a_restart_gets_one_warning(caplog, name, batches):
     train_jobs(RESTARTING[name], batches, scales_initial_rate=True)
+    assert caplog.text.count("has started again") == 1
+
+
+@pytest.mark.parametrize("batches", [(1, 2), (2, 1)])
+@pytest.mark.parametrize("name", ["cosine", "warm-up and decay"])
+def test_a_restart_is_found_if_its_length_depends_on_the_batch(caplog, name, batches):
+    def schedule(step, progress):
+        return RESTARTING[name](step * batches[progress >= 0.3], progress)
+
+    train_jobs(schedule, batches, scales_initial_rate=True)
     assert caplog.text.count("has started again") == 1
 
 
