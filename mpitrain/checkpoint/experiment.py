@@ -234,8 +234,9 @@ class Experiment:
         elif harmful := [x for x in changes if self._harms_resume(x, automatic, in_effect)]:
             warn(
                 f"resuming from {path!r}, although {summarize(harmful)}. The checkpoint's weights, "
-                "data position, optimizer options and schedule apply. Undo the change, or assign a "
-                f"new rate or schedule when training starts; {advice}"
+                "data position, optimizer options and schedule apply. Undo the change, or assign "
+                "new options when training starts (for another rate, scale each group's 'lr' and "
+                f"'initial_lr', and the scheduler's base_lrs); {advice}"
             )
 
     def is_other_in_sweep(self, saved: Any) -> bool:

@@ -207,6 +207,7 @@ def test_the_record_of_release_af840808_is_compared(monkeypatch):
     saved = json.loads(path.read_text())
     assert outcome(saved, with_optimizer(partial(StepLR, step_size=3))) == ""
     text = outcome(saved, with_optimizer(partial(StepLR, step_size=4), 0.2), finished=False)
+    assert "base_lrs" in text  # a scheduler would undo a change of "lr" alone
     assert "lr was 0.1 and is 0.2; scheduler 0 (StepLR).step_size was 3 and is 4" in text
 
 
