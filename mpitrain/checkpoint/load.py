@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 
 from torch.nn import Module
 from torch.optim import Optimizer
+from torch.optim.swa_utils import AveragedModel
 
 from mpitrain.checkpoint.agree import OURS, described, on_all, on_root
 from mpitrain.checkpoint.contents import (
@@ -38,6 +39,7 @@ from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.reading.verify import verify_blocks
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Damaged, Mismatch, Unreadable, UsageError
+from mpitrain.synchronizers.local_steps import exit_check
 from mpitrain.utils import torch_compat
 from mpitrain.utils.filesystem import LookupCache
 
@@ -250,6 +252,7 @@ def _apply(comm, reader, parts, own):
         with loading("model"):
             modules.load_model(reader, parts["model"], _own_buffers(comm, reader, parts),
                                spare(comm.local_size), comm.rank == 0)
+        exit_check.note_equal(names.unwrapped(parts["model"]))
     if parts["optimizer"] is not None:
         with loading("optimizer"):
             saved = _read_optimizer(reader, parts["optimizer"], parts["model"])
@@ -338,7 +341,8 @@ def _load_object(comm, reader, item, path, document):
         per_rank.set_state(item, state)
     saved = reader.index.world_size
     if comm.rank == 0 and comm.size != saved and path in reader.index.datasets:
-        log = LOG.warning if isinstance(item, Module | Optimizer) else LOG.info  # not for a meter
+        is_trained = isinstance(item, Module | Optimizer) and not isinstance(item, AveragedModel)
+        log = LOG.warning if is_trained else LOG.info
         log("%s differed between the %d ranks that saved it; all %d ranks load rank 0's. To give "
             "each rank its own, load on %d", path.removeprefix(per_rank.FOLDER), saved, comm.size,
             saved)

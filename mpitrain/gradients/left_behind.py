@@ -20,7 +20,7 @@ import torch
 from mpitrain.utils import torch_compat
 from mpitrain.utils.torch_compat import disable_dynamo, eval_frame_callback, skip_code
 
-_HOOKS = torch_compat.FORWARD_HOOKS
+_HOOKS = (*torch_compat.FORWARD_HOOKS, torch_compat.STATE_DICT_HOOKS)
 
 
 def before(module, function, beside=None):
@@ -35,6 +35,11 @@ def before(module, function, beside=None):
 def after(module, function):
     """Call function(module, args, output) after each forward; return a handle to remove it."""
     return _Handle(module, module.register_forward_hook, _Hook(function))
+
+
+def on_read(module, function):
+    """Call function(module, ...) before `module` is saved, copied or scripted; return a handle."""
+    return _Handle(module, module.register_state_dict_pre_hook, _Hook(function, function))
 
 
 class LeftBehind:
@@ -82,8 +87,8 @@ def _uncompiled(function, args):
     return function(*args)
 
 
-def _ours(module):
-    return [hook for name in _HOOKS for hook in module.__dict__[name].values()
+def _ours(module, names=_HOOKS):
+    return [hook for name in names for hook in module.__dict__[name].values()
             if type(hook) is _Hook]
 
 
@@ -99,6 +104,8 @@ def _attributes(module):
 def _without_hooks(name, module, *args):
     """Call the method `name` of the module's class, which may read `__dict__` in any way."""
     module = module()
+    for hook in _ours(module, [torch_compat.STATE_DICT_HOOKS]):
+        hook(module)
     attributes = vars(module)
     object.__setattr__(module, "__dict__", _attributes(module))
     try:

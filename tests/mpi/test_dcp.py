@@ -1,5 +1,6 @@
 """A method's state in torch.distributed.checkpoint, against a run that saved and went on."""
 
+import copy
 import io
 import warnings
 from contextlib import contextmanager
@@ -17,8 +18,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import mpitrain as mt
-from mpitrain.optim.method import exit_check
 from mpitrain.runtime.preemption.signals import polling
+from mpitrain.synchronizers.local_steps import exit_check
 
 pytestmark = [pytest.mark.mpi, pytest.mark.long]
 SHARDED = [pytest.mark.fsdp, pytest.mark.four_ranks]
@@ -188,6 +189,13 @@ def test_a_method_that_keeps_more_than_the_saved_one_loses_nothing(comm):
         run.method.load_state_dict(state)
 
 
+def test_a_load_into_another_method_logs_what_it_drops(comm, caplog):
+    state = Run("ddp", None, DILOCO).train(2).method.full_state_dict()
+    with warned(comm, None), caplog.at_level("INFO", "mpitrain"):
+        Run("ddp", None, "local_sgd").method.load_state_dict(state)
+    assert ("does not use: outer momentum" in caplog.text) == (comm.rank == 0)
+
+
 def test_a_method_rolls_back_to_a_state_with_fewer_tensors(folder):
     run = Run("ddp", LOW_RANK, DILOCO, kind=torch.optim.SGD)
     dcp.save(run.parts(direct=True), checkpoint_id=folder)
@@ -309,16 +317,17 @@ def test_a_save_within_a_round_is_quiet_and_resumes_exactly(comm, folder, entry)
 
 @pytest.mark.mpi(min_size=2)
 @ALL_ENTRY_POINTS
-def test_only_an_exit_within_a_round_warns(comm, entry, monkeypatch):
+@pytest.mark.filterwarnings("ignore:.*rounds of local steps short")
+def test_only_an_exit_within_a_round_warns(comm, folder, entry, monkeypatch):
     def warnings_at_exit():
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             exit_check.warn_if_due()
         return sum(comm.all_gather_object([str(each.message) for each in caught]), [])
 
-    def enter(block):
+    def enter(block, action=lambda: None):
         with block():
-            pass
+            action()
 
     monkeypatch.setattr(exit_check, "_due", {})
     monkeypatch.setattr(polling, "stopping", False)
@@ -326,10 +335,19 @@ def test_only_an_exit_within_a_round_warns(comm, entry, monkeypatch):
     run = Run(entry, None, mt.DiLoCo(every=3), shards=2 if comm.size == 4 else 1).train(3)
     assert not warnings_at_exit()
     method, name = run.method, "optimizer" if entry == "optimizer" else "state"
-    ends = [method.synchronize, method.full_state_dict, partial(enter, method.averaged_model)]
+    evaluate, checkpoints = partial(enter, method.averaged_model), mt.Checkpoints(folder)
+    checkpoints.save(3, model=run.model)
+    run.train(1)
+    evaluate()
+    assert warnings_at_exit()  # it has saved nothing
+    method.synchronize()
+    read = {"optimizer": partial(copy.deepcopy, run.model)}.get(entry, run.model.state_dict)
+    ends = [method.synchronize, method.full_state_dict, partial(checkpoints.load, model=run.model)]
+    ends += [partial(evaluate, read), evaluate]
     if entry == "optimizer":
         ends.insert(0, partial(enter, method.join))
     for end in *ends, method.close:
+        method.synchronize()
         run.train(1)
         (text,) = warnings_at_exit()
         assert f"call {name}.synchronize() on all ranks" in text

@@ -470,7 +470,7 @@ class RegisteredMethod:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict` or `full_state_dict`, on all ranks.
 
-        It warns of state that this method does not use.
+        State that this method does not use is dropped, and logged at level INFO.
         """
         self._check_state_dict(state_dict)
         state = self._open().state

@@ -324,7 +324,7 @@ class MethodState:
         dropped = self.load(copied)
         self.averaged = owner is None
         if dropped and rank == 0:
-            warn(f"load_state_dict drops what this method does not use: {'; '.join(dropped)}")
+            LOG.info("load_state_dict drops what this run does not use: %s", "; ".join(dropped))
         if INCOMPLETE in state:
             self._warn_if_incomplete(state)
         if owner not in (None, [rank, size]) and rank < 2:

@@ -24,7 +24,7 @@ from mpitrain.comm.replicas import average_tensors, differing
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
-from mpitrain.optim.method.exit_check import ExitCheck
+from mpitrain.synchronizers.local_steps.exit_check import ExitCheck
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import JobRounds, Rounds
 from mpitrain.utils.digests import are_close, digest, holds_floats, sketch
@@ -98,7 +98,6 @@ class ModelAverage:
         if self._restore_generators is not None:
             yield
             return
-        self._exit_check.clear()
         self._restore_generators = _snapshot_generators()
         averages = self._is_replica and not self._rounds.uneven
         with ExitStack() as at_exit:
@@ -106,7 +105,8 @@ class ModelAverage:
             if averages:
                 with self._training_mode():
                     self._put_mean(within_step)
-            yield
+            with self._exit_check.watching_reads():
+                yield
             if averages:
                 with self._training_mode():
                     trained = self._tensors.keys() & self._trained.keys()

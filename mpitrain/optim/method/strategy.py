@@ -35,7 +35,6 @@ from mpitrain.gradients import left_behind
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.consistency import DriftCheck
 from mpitrain.optim.method.compression_tuner import CompressionTuner
-from mpitrain.optim.method.exit_check import ExitCheck
 from mpitrain.optim.method.method_state import CODEC, MethodState, renamed
 from mpitrain.optim.method.model_average import ModelAverage, Named
 from mpitrain.optim.method.residual_carryover import ResidualCarryover
@@ -47,6 +46,7 @@ from mpitrain.synchronizers.compat import CustomRounds, make_rounds
 from mpitrain.synchronizers.divided.division import NodeDivision, can_divide
 from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state, state_digest
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
+from mpitrain.synchronizers.local_steps.exit_check import ExitCheck
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds, UnsyncedWarning
 from mpitrain.synchronizers.local_steps.replica import check_averageable
 from mpitrain.synchronizers.protocol import resolve_between, traits_of

@@ -96,6 +96,28 @@ def test_diverged_replicas_are_reported_but_not_a_head(tmp_path, caplog, wrapped
     assert caplog.text.count("the ranks differ in /model/") == warnings
 
 
+@pytest.mark.parametrize("trains_equal_one", [False, True])
+def test_most_parameters_may_differ_only_beside_a_shared_one(tmp_path, caplog, trains_equal_one):
+    def parts(rank):
+        model = torch.nn.ParameterList(torch.zeros(2) for _ in range(3))
+        optimizer = torch.optim.SGD(model.parameters(), momentum=0.5)
+        model[0].grad = model[1].grad = torch.full((2,), float(rank))
+        model[2].grad = torch.ones(2) if trains_equal_one else None
+        optimizer.step()
+        return {"model": model, "optimizer": optimizer}
+
+    save(tmp_path, [parts(0), parts(1)])
+    assert ("the ranks differ in /model/" in caplog.text) != trains_equal_one
+
+
+def test_a_moving_average_quietly_loads_on_another_number_of_ranks(tmp_path, caplog):
+    def state(mean):
+        return {"ema": torch.optim.swa_utils.AveragedModel(build(mean=mean)["model"])}
+
+    save(tmp_path, [{"state": state(1)}, {"state": state(2)}])
+    assert Checkpoints(tmp_path).load(state=state(0)) == 2 and not caplog.text
+
+
 def test_replicas_that_differ_by_rounding_train_on_another_number_of_ranks(tmp_path, caplog):
     ranks = [build(), build()]
     ranks[1]["model"][0].weight.data *= 1 + 2e-7

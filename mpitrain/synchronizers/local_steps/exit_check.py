@@ -1,17 +1,23 @@
 """Warns when a program ends within a round of local steps. All of it is local.
 
-A check is due from a step that leaves the replicas apart until the next synchronization, load or
-`averaged_model()`, in which the program can save one model. It outlives its optimizer.
+A check is due from a step that leaves the replicas apart until the next synchronization or load.
+`averaged_model()` ends it too, once the program has read the model's state in such a block: it
+need not do so in the last one, because it may keep only its best model. A check outlives its
+optimizer.
 """
 
 import atexit
 import os
 import sys
 import weakref
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from functools import cache
 
+from torch.jit import ScriptModule
 from torch.nn import Module
 
+from mpitrain.gradients import left_behind
 from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import polling
@@ -26,8 +32,8 @@ class ExitCheck:
     def __init__(self, model: Module) -> None:
         self._model = weakref.ref(model)
         self._owner = ""
-        for earlier in [check for check in list(_due) if check._model() is model]:
-            earlier.clear()  # a new method begins with equal replicas
+        self._reads_average = False
+        note_equal(model)  # a new method begins with equal replicas
 
     def enable(self, owner: str) -> None:
         self._owner = owner
@@ -46,6 +52,34 @@ class ExitCheck:
 
     def clear(self) -> None:
         _due.pop(self, None)
+
+    @contextmanager
+    def watching_reads(self) -> Iterator[None]:
+        """Note whether the block, in which the model holds the mean, saves or copies it."""
+        with ExitStack() as hooks:
+            # A read of the model, of a wrapper or of a part reaches a module without children.
+            modules = self._modules() if self._owner and not self._reads_average else []
+            for leaf in [module for module in modules if not list(module.children())]:
+                self._reads_average |= isinstance(leaf, ScriptModule)  # it takes no hook
+                hooks.callback(left_behind.on_read(leaf, self._note_read).remove)
+            if self._reads_average:
+                self.clear()
+            yield
+
+    def _note_read(self, *_: object) -> None:
+        self._reads_average = True
+        self.clear()
+
+    def _modules(self) -> list[Module]:
+        model = self._model()
+        return [] if model is None else list(model.modules())
+
+
+def note_equal(model: Module) -> None:
+    """End the checks of `model`, which has got the same weights on all ranks."""
+    for check in list(_due):
+        if id(model) in map(id, check._modules()):
+            check.clear()
 
 
 @cache
