@@ -277,7 +277,7 @@ def test_the_moments_inside_a_container_are_averaged_for_a_save(comm):
 @pytest.mark.four_ranks
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="torch 2.8 has no Muon")
-def test_muon_takes_local_steps_only_on_a_1d_mesh(comm, shared_path, recwarn):
+def test_muon_takes_local_steps_only_on_a_1d_mesh(comm, shared_path, caplog):
     class Unknown(SGD):
         def step(self):
             pass
@@ -291,8 +291,9 @@ def test_muon_takes_local_steps_only_on_a_1d_mesh(comm, shared_path, recwarn):
     mesh, results = next(network("fsdp").parameters()).device_mesh, []
     with pytest.raises(UsageError, match="Muon does that: use fully_shard"):
         build(mesh)
-    build(mesh, Unknown)
-    assert any("Unknown may do" in str(each.message) for each in recwarn) == (comm.rank == 0)
+    with caplog.at_level("INFO", "mpitrain"):
+        build(mesh, Unknown)
+    assert "whether Unknown multiplies matrices" in caplog.text
     for seed in 1, 2:  # the first replica's data stays the same
         model, optimizers, method = build(mesh["shard"], replicas=mesh.get_group("replicate"))
         torch.manual_seed(seed * mesh.get_local_rank("replicate"))

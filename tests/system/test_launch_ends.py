@@ -163,7 +163,7 @@ def test_the_first_interrupt_asks_and_the_second_ends(start_launch):
     deaf.process.send_signal(signal.SIGINT)
     ended = deaf.finish()
     assert ended.code == 130, ended
-    assert "second interrupt" in ended.errors[-2] and "no step saved" in ended.errors[-1]
+    assert "second interrupt" in ended.errors[-1]
 
 
 @pytest.mark.long
@@ -197,7 +197,7 @@ def test_a_sigterm_that_comes_twice_is_one(start_launch):
     ended = asked.finish()
     assert ended.code == 76, ended
     assert "[0] saved" in ended.output, ended
-    assert len(ended.errors) == 2 and "no step saved" in ended.errors[1], ended
+    assert len(ended.errors) == 1, ended
 
 
 @pytest.mark.each_mpi

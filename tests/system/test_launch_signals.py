@@ -155,5 +155,5 @@ def test_a_program_that_ignores_the_warning_is_ended_in_time_to_requeue_it(run_l
         options=("--keep-stop", "--timeout", "100"),
         variables={"MPITRAIN_JOB_END": str(int(time.time()) + 25)},
     )
-    assert ended.code == 75 and "just before the time limit" in ended.errors[-2], ended
+    assert ended.code == 75 and "just before the time limit" in ended.errors[-1], ended
     assert outcome.read(tmp_path / "run").verdict == "requeue"
