@@ -127,12 +127,12 @@ class SchedulerSync:
         if isinstance(self.scaler, GradScaler):
             return {}
         scaler = self._unregistered()
-        if scaler is None and not self.complete:  # the program may unscale and step by itself
+        if scaler is not None and scaler.is_enabled():
+            _warn_deprecated("GradScaler")
+        elif not self.complete:
+            # The program may unscale and step by itself. No warning: it may be another optimizer's.
             scaler = _only(_search_scalers())
-        if scaler is None or not scaler.is_enabled():
-            return {}
-        _warn_deprecated("GradScaler")
-        return dict(scaler.state_dict())
+        return {} if scaler is None else dict(scaler.state_dict())
 
     def _load_unregistered(self, state: dict[str, Any]) -> None:
         scaler = self._unregistered()

@@ -276,6 +276,21 @@ def test_a_rank_without_a_batch_does_not_choose_between_unused_scalers(heap):
         assert scales_after_join(heap, 0, other_is_used=False) == [(4, 100), (32, 100)]
 
 
+@pytest.mark.filterwarnings("error::mpitrain.errors.MPITrainWarning")
+def test_a_scaler_that_has_not_stepped_the_optimizer_gives_no_warning(heap):
+    def program(comm):
+        weight, opt = one_weight(comm)
+        heap(comm, torch.amp.GradScaler("cpu"))
+        with opt.join():
+            for _ in range(1 + comm.rank):
+                weight.backward()
+                opt.step()
+        return weight.item()
+
+    first, second = run(2, program)
+    assert first == second
+
+
 @pytest.mark.filterwarnings("ignore:searching the program")
 @pytest.mark.parametrize("chained", [True, False])
 def test_schedulers_of_one_class_are_not_mixed_up_in_silence(heap, chained):
