@@ -333,6 +333,9 @@ RENAMED = {
     "backend.works": "Act=AsyncWork Done=CompletedWork Failed=FailedTensor "
     "Follower=CallbackThread follow=schedule together=combine_works",
     # checkpoint
+    "checkpoint.contents.hyperparameters": "UNKNOWN=UNRECORDED",
+    "checkpoint.experiment": "NOT_OPTIONS=checkpoint.settings:NOT_OPTIONS "
+    "SHOWN=checkpoint.settings:SHOWN",
     "checkpoint.snapshots": "RECORD=checkpoint.snapshots.snapshots:RECORD "
     "Snapshots=checkpoint.snapshots.snapshots:Snapshots "
     "is_failure=checkpoint.snapshots.snapshots:is_failure",
