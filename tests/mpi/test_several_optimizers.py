@@ -289,7 +289,7 @@ def test_muon_takes_local_steps_only_on_a_1d_mesh(comm, shared_path, caplog):
         return model, optimizers, mt.register_synchronizer(model, optimizers, DILOCO, **options)
 
     mesh, results = next(network("fsdp").parameters()).device_mesh, []
-    with pytest.raises(UsageError, match="Muon does that: use fully_shard"):
+    with pytest.raises(UsageError, match="Muon multiplies matrices, .* use fully_shard"):
         build(mesh)
     with caplog.at_level("INFO", "mpitrain"):
         build(mesh, Unknown)
