@@ -549,10 +549,12 @@ def a_record_of_release_f4c27bb_is_compared():
 
     released = Path(__file__).parents[2] / "pure" / "released" / "trainer-f4c27bb"
     on_rank_0(lambda: shutil.copytree(released, FOLDER / "f4c27bb"))
-    assert count_steps(start(), "", **DILOCO, experiment=1) == 0
+    warning = "" if SIZE == 2 else "the global batch size was 8"
+    assert count_steps(start(), warning, **DILOCO, experiment=1) == 0
     (other := start(seed=1)).optimizer.param_groups[0]["lr"] = 0.2
     other.train_dataset.pop()
-    with pytest.raises(mt.errors.Mismatch, match="train_dataset was 32.*lr was 0.1"):
+    data = "train_dataset was 32.*" if SIZE == 2 else ""  # it may be one rank's shard
+    with pytest.raises(mt.errors.Mismatch, match=f"seed was 42.*{data}lr was 0.1"):
         train(other, **DILOCO)
     assert count_steps(start(patience=9), **DILOCO) == STEPS - 4
 
