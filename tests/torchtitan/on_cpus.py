@@ -11,6 +11,7 @@ import os
 import runpy
 import signal
 import sys
+import warnings
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -18,6 +19,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torchtitan.tools import utils
+
+from mpitrain.errors import MPITrainWarning
 
 
 def use_cpus():
@@ -105,6 +108,7 @@ def run(name, arguments):
     os.environ["RECIPE_SETTINGS"] = json.dumps(settings)
     execute = runpy.run_path if command[0].endswith(".py") else runpy.run_module
     with record_steps(name), record_gradients(name), patch.object(sys, "argv", command):
+        warnings.simplefilter("error", MPITrainWarning)
         execute(command[0], run_name="__main__")
 
 
