@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch.distributed as dist
+from torch.amp import GradScaler
 from torchtitan.config import ConfigLoader
 from torchtitan.observability.logging import init_logger
 from torchtitan.trainer import Trainer
@@ -27,8 +28,10 @@ class MethodTrainer(Trainer):
         super().__init__(config)
         self.stopping = False
         engine = self.engine
+        # Say that there is no loss scaling: a pipeline's first, dummy backward may not be finite.
+        options = {"compressor": compressor, "scaler": GradScaler(enabled=False)}
         self.method = mt.register_synchronizer(
-            engine.model_parts, engine.optim.optimizers, synchronizer, compressor=compressor
+            engine.model_parts, engine.optim.optimizers, synchronizer, **options
         )
         # Each rank of a pipeline has other parameters, so its state gets its own key.
         pipeline = engine.parallelism_context.get_optional_mesh("pp")

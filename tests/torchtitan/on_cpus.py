@@ -109,6 +109,7 @@ def run(name, arguments):
     execute = runpy.run_path if command[0].endswith(".py") else runpy.run_module
     with record_steps(name), record_gradients(name), patch.object(sys, "argv", command):
         warnings.simplefilter("error", MPITrainWarning)
+        warnings.filterwarnings("ignore", "saves, .* have cut")  # the tests save every other step
         execute(command[0], run_name="__main__")
 
 
