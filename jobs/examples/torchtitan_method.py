@@ -28,10 +28,12 @@ class MethodTrainer(Trainer):
         super().__init__(config)
         self.stopping = False
         engine = self.engine
-        # Say that there is no loss scaling: a pipeline's first, dummy backward may not be finite.
-        options = {"compressor": compressor, "scaler": GradScaler(enabled=False)}
         self.method = mt.register_synchronizer(
-            engine.model_parts, engine.optim.optimizers, synchronizer, **options
+            engine.model_parts,
+            engine.optim.optimizers,
+            synchronizer,
+            compressor=compressor,
+            scaler=GradScaler(enabled=False),  # a pipeline's dummy backward is no overflow
         )
         # Each rank of a pipeline has other parameters, so its state gets its own key.
         pipeline = engine.parallelism_context.get_optional_mesh("pp")
