@@ -191,11 +191,11 @@ class Sampler(torch.utils.data.Sampler):
             wanted = min(whole, limit - consumed // self.global_batch)
         if wanted <= 0:
             # a prefetching thread must draw its seed now, not later
-            next(worker_signals.start(loader), None)
+            next(worker_signals.start(loader, self), None)
             torch.set_rng_state(self._marked.generator)
             return
         self._note(getattr(loader, "dataset", None))
-        items, count = worker_signals.start(loader), 0
+        items, count = worker_signals.start(loader, self), 0
         for count, item in enumerate(islice(items, wanted), 1):
             if count == 1 and self._begun != (epoch, consumed):
                 raise UsageError(f"batches({loader!r:.60}): the loader does not take its batches "
@@ -234,7 +234,8 @@ class Sampler(torch.utils.data.Sampler):
 
     def __iter__(self):
         if self._positions is not None:
-            return (self._batch(*divmod(first, self.length)) for first in self._positions)
+            batches = (self._batch(*divmod(first, self.length)) for first in self._positions)
+            return worker_signals.protecting(self, batches)
         marked = self._marked  # an old pickle's position must not include this loop
         if self._explicit:
             resumes = marked.phase is Phase.READY and (
@@ -243,7 +244,7 @@ class Sampler(torch.utils.data.Sampler):
             marked.unmarked = True
             if self._generator is None:  # a loader with workers calls this twice
                 self._generator = torch.get_rng_state()
-            return self._indices(*self._begun)
+            return worker_signals.protecting(self, self._indices(*self._begun))
         new = EpochIterator(self, sys._getframe(1))
         self._note((new.loader or {}).get(DATASET))
         if self._pending and not self._numbers:  # it counts epochs itself, by those that were read

@@ -5,7 +5,10 @@ make torch raise in the rank before it has saved. torch installs its own handler
 a worker starts with the signals blocked, and unblocks them once it has replaced that handler.
 
 The loader's `multiprocessing_context` does this. Its `worker_init_fn` stays as it is, because
-Lightning seeds the workers only if there is none.
+Lightning seeds the workers only if there is none. A loader that has been passed to
+`Sampler.batches` has our context only while its workers start, because a program may copy the
+context to a loader without workers, which refuses one. torch calls `iter` on the sampler before it
+starts the workers, and takes the first batch of indices afterwards.
 """
 
 import functools
@@ -14,15 +17,15 @@ import multiprocessing.util
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import chain, islice
 from multiprocessing.context import BaseContext
 from multiprocessing.process import BaseProcess
 from typing import Any, TypeVar
 
 import torch
 from torch.utils.data import DataLoader
+from torch.utils.weak import WeakIdKeyDictionary
 
 from mpitrain.data import stateful_loader
 from mpitrain.errors import UsageError
@@ -35,14 +38,15 @@ Loader = TypeVar("Loader")
 EXIT_SIGNAL = signal.SIGRTMIN  # a rank sends it instead of SIGTERM; no scheduler does
 EXIT_SECONDS = 5.0  # until SIGKILL, for a worker that is stuck outside Python
 BLOCKED = (*SIGNALS, EXIT_SIGNAL)
+_loaders = WeakIdKeyDictionary()  # of `start`: by sampler, a weak dict with its loaders as keys
 
 
 def protect_workers(loader: Loader) -> Loader:
     """Let a DataLoader's workers survive a stop signal, so that their rank can save. Local.
 
     They ignore SIGINT, SIGTERM, SIGUSR1 and SIGUSR2, and end with their rank. The start method,
-    seeds and `worker_init_fn` are kept. The adapters for Transformers and Lightning do this for
-    their loaders, and `Sampler.batches` for the workers that it starts.
+    seeds and `worker_init_fn` are kept. `Sampler.batches` and the adapters for Transformers and
+    Lightning do this for their loaders.
 
     Args:
         loader: A DataLoader, before its first loop or `state_dict()`. It is changed in place.
@@ -69,27 +73,45 @@ def protect_workers(loader: Loader) -> Loader:
 
 def protect_if_loader(loader: Loader) -> Loader:
     """Like `protect_workers`, but do not warn, and return any other iterable unchanged."""
-    inner = _loader_with_workers(loader)
-    if inner is not None and not isinstance(inner.multiprocessing_context, _WorkerContext):
-        inner.multiprocessing_context = _WorkerContext(inner.multiprocessing_context)
+    if (inner := _loader_with_workers(loader)) is not None:
+        _install_context(inner).is_permanent = True
     return loader
 
 
-def start(loader: Any) -> Iterator[Any]:
-    """Return `iter(loader)`. Workers that this starts leave requests to stop to their rank.
+def start(loader: Any, sampler: Any = None) -> Iterator[Any]:
+    """Return `iter(loader)`, and protect the workers of this loop and of later ones.
 
-    The loader gets its own context back, because a program may copy it to a loader without workers.
+    Without the loader's `sampler`, it keeps our context.
     """
-    inner = _loader_with_workers(loader)
-    if inner is None:
-        return iter(loader)
-    own = inner.multiprocessing_context
-    try:
-        items = iter(protect_if_loader(loader))
-        first = list(islice(items, 1))  # a wrapper may start the workers only now
-    finally:
-        inner.multiprocessing_context = own
-    return chain(iter(first), items)
+    if sampler is None:
+        return iter(protect_if_loader(loader))
+    if (inner := _loader_with_workers(loader)) is not None:
+        _loaders.setdefault(sampler, WeakIdKeyDictionary())[inner] = None
+        _install_context(inner)  # a wrapper of the sampler may call `iter` only later
+    return iter(loader)
+
+
+def protecting(sampler: Any, batches: Iterator[list[int]]) -> Iterator[list[int]]:
+    """Return the `batches` of `sampler`. Its loaders have our context until the first is taken."""
+    loaders = _loaders.get(sampler, {})
+    for loader in loaders:
+        if loader.num_workers:  # the program may have changed it
+            _install_context(loader)
+    return _after_restoring(loaders, batches)
+
+
+def _after_restoring(loaders: Iterable[Any], batches: Iterator[list[int]]) -> Iterator[list[int]]:
+    for loader in loaders:
+        context = loader.multiprocessing_context
+        if isinstance(context, _WorkerContext) and not context.is_permanent:
+            loader.multiprocessing_context = context._base
+    yield from batches
+
+
+def _install_context(loader: Any) -> Any:
+    if not isinstance(loader.multiprocessing_context, _WorkerContext):
+        loader.multiprocessing_context = _WorkerContext(loader.multiprocessing_context)
+    return loader.multiprocessing_context
 
 
 def _loader_with_workers(loader: Any) -> Any:
@@ -110,6 +132,8 @@ def _has_unprotected_workers(loader: Any) -> bool:
 
 class _WorkerContext(BaseContext):
     """The context `base`, or else the default one, with protected processes."""
+
+    is_permanent = False
 
     def __init__(self, base: Any) -> None:
         self._base = base

@@ -36,7 +36,7 @@ class Feed:
         item = next(self._items, _END)
         if item is _END and len(self._unread) == len(self.claimed):
             with self._sampler._reading(_positions(self._unread, self._sampler.global_batch)):
-                self._items = worker_signals.start(self._loader)
+                self._items = worker_signals.start(self._loader, self._sampler)
                 item = next(self._items, _END)
         if item is _END or len(self._unread) == len(self.claimed):
             raise UsageError(

@@ -35,13 +35,14 @@ class LazyLoader(DataLoader):
 
 
 @pytest.mark.parametrize("kind", [DataLoader, LazyLoader])
-def test_batches_protects_its_loop_and_leaves_the_loaders_context(kind):
+def test_batches_protects_all_loops_and_leaves_the_loaders_context(kind):
     sampler = mt.Sampler(2, 1, shuffle=False)
     loader = kind(range(2), batch_sampler=sampler, collate_fn=signal_worker, **FORKED)
     context = loader.multiprocessing_context
     for _ in sampler.epochs(1):
         seen = [(batch, loader.multiprocessing_context) for _, batch in sampler.batches(loader)]
-    assert seen == [([0], context), ([1], context)]
+        assert list(loader) == [[0], [1]], "a direct loop is protected too"
+    assert seen == [([0], context), ([1], context)] and loader.multiprocessing_context is context
 
 
 def test_a_stuck_worker_ends_with_its_loop(monkeypatch):
