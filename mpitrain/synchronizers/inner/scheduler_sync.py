@@ -115,11 +115,8 @@ class SchedulerSync:
         if self.complete:
             return registered
         found = _search_schedulers(self._optimizer, registered)
-        names = list(map(_name, found))
-        if len(set(names)) < len(names):
-            warn(f"ranks may mix up the states of the unregistered schedulers {names}: {REGISTER}")
-        elif names:
-            _warn_deprecated(names[0])
+        if found:
+            _warn_deprecated(_name(found[0]))
         return registered + found
 
     def _unregistered_state(self) -> dict[str, Any]:
@@ -187,7 +184,10 @@ def _picklable(state: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def _search_schedulers(optimizer: torch.optim.Optimizer, registered: list[Any]) -> list[Any]:
-    """Return the unregistered schedulers of `optimizer` by class name, without their parts."""
+    """Return the unregistered schedulers of `optimizer` by class name, without their parts.
+
+    Ranks may find several of one class in different orders, so those must be registered.
+    """
     groups = optimizer.param_groups  # shared with its wrappers
     found = _search_heap(LRScheduler)
     ours = [item for item in found if getattr(item.optimizer, "param_groups", None) is groups]

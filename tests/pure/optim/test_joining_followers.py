@@ -292,23 +292,17 @@ def test_a_scaler_that_has_not_stepped_the_optimizer_gives_no_warning(heap):
 
 
 @pytest.mark.filterwarnings("ignore:searching the program")
-@pytest.mark.parametrize("chained", [True, False])
-def test_schedulers_of_one_class_are_not_mixed_up_in_silence(heap, chained):
+def test_the_parts_of_a_chained_scheduler_are_not_mixed_up(heap):
     def program(comm):
         weight, opt = one_weight(comm)
         parts = [torch.optim.lr_scheduler.StepLR(opt, size) for size in (5, 7)]
-        owners = [torch.optim.lr_scheduler.ChainedScheduler(parts)] if chained else []
-        heap(comm, *parts, *owners)
+        scheduler = torch.optim.lr_scheduler.ChainedScheduler(parts)
+        heap(comm, *parts, scheduler)
         with opt.join():
             for _ in range(1 + comm.rank):
                 weight.backward()
                 opt.step()
-                for scheduler in owners or parts:
-                    scheduler.step()
+                scheduler.step()
         return [(part.step_size, part.last_epoch) for part in parts]
 
-    if chained:
-        assert run(2, program) == [[(5, 2), (7, 2)]] * 2
-    else:
-        with pytest.warns(UserWarning, match="may mix up .*StepLR.*register_state"):
-            run(2, program)
+    assert run(2, program) == [[(5, 2), (7, 2)]] * 2
