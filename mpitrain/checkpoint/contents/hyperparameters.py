@@ -249,7 +249,8 @@ def _set_rates(scheduler: Settings, others: list[Settings], notes: Notes) -> Non
 
     `others` share its parameter groups. Most schedulers compute each rate from the last, so a
     cosine that has reached 0 would stay there. They are stepped again from their start. A state
-    dict does not show whether a function has changed, so functions are always evaluated.
+    dict does not show whether a function has changed, so functions are always evaluated. Where one
+    gives only a factor, a changed function looks like a rate set by hand, so the saved rate stays.
     """
     item, saved_rates = scheduler.item, _rates(scheduler.groups)
     if isinstance(item, ReduceLROnPlateau):
@@ -265,12 +266,15 @@ def _set_rates(scheduler: Settings, others: list[Settings], notes: Notes) -> Non
     elif is_changed:
         _replay(scheduler)
     elif any("lr_lambdas" in name for name, _ in _places(active.state_dict())):
+        saved_state = _copy(item.state_dict())
         _replay(scheduler)
         if (rates := _rates(scheduler.groups)) != saved_rates:  # or the loop has set them
             notes[UNRECORDED].append(
                 f"the rates are {rates} by the program's {scheduler.label} and {saved_rates} in "
-                "the checkpoint (using the program's)"
+                "the checkpoint (using the checkpoint's)"
             )
+        item.load_state_dict(saved_state)
+        _assign_rates(scheduler.groups, saved_rates)
 
 
 def _can_replay(scheduler: Settings, others: list[Settings]) -> bool:

@@ -145,7 +145,7 @@ def test_unchanged_schedulers_that_share_an_optimizer_keep_the_saved_rate(store)
     assert second.run(store, 1, keep_settings=True) == first.train(1)
 
 
-def test_a_changed_factor_function_applies(store, caplog):
+def test_a_changed_factor_function_is_reported_and_continues_the_saved_rate(store, caplog):
     def program(factor):
         made = Program("constant")
         made.scheduler = schedulers.MultiplicativeLR(made.optimizer, lambda _: factor)
@@ -154,8 +154,9 @@ def test_a_changed_factor_function_applies(store, caplog):
 
     program(0.5).run(store, 3)
     assert program(0.5).run(store, 1, keep_settings=True)[0] == 0.1 / 8 and not caplog.messages
-    assert program(0.25).run(store, 1, keep_settings=True)[0] == 0.1 / 4**4
-    assert "by the program's scheduler" in caplog.text  # the loop may have set the saved rate
+    assert program(0.25).run(store, 1, keep_settings=True)[0] == 0.1 / 2**4
+    assert f"[{0.1 / 4**4}" in caplog.text  # the loop may have set the saved rate
+    assert program(0.25).run(store, 1, keep_settings=True)[0] == 0.1 / 2**4 / 4
 
 
 def save_without_record(store, program, steps):
