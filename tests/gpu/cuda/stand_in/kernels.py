@@ -265,16 +265,20 @@ def _later(function):
 
 @CALL
 def _call(number):
-    with _running:
-        threshold = gc.get_threshold()
-        gc.set_threshold(0)  # a finalizer might wait for this stream
-        try:
-            with torch.inference_mode():  # may write to tensors of either mode
-                _late.pop(number)()
-        except BaseException as error:
-            _errors.append(error)
-        finally:
-            gc.set_threshold(*threshold)
+    # A finalizer might wait for this stream. `with` and the calls for gc's thresholds allocate
+    # objects, and could so start a collection before it is switched off.
+    _running.acquire()
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        with torch.inference_mode():  # may write to tensors of either mode
+            _late.pop(number)()
+    except BaseException as error:
+        _errors.append(error)
+    finally:
+        if was_enabled:
+            gc.enable()
+        _running.release()
 
 
 @atexit.register
