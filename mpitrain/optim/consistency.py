@@ -317,7 +317,14 @@ class ConsistencyCheck:
         compare = partial(replicas.compare, comm=comm, remedy=f": {REMEDY}")
         self.hyperparameters = Hyperparameters(optimizer, compare)
         self._drift = drift
-        self._gradients, self._comm, self._sync = gradients, comm, sync
+        self._gradients = gradients
+        self._comm = comm
+        self._sync = sync
+
+    def check_scaler_known(self) -> None:
+        """Raise UsageError if the last step had a loss scale, but we were given no GradScaler."""
+        if self.hyperparameters.scale is not None:
+            self._sync.require_scaler()
 
     def checksum(self, step: int, rounds: Any) -> Checksum | CombinedChecksum | None:
         """Return what this rank has used for step number `step`; None if ranks may differ."""

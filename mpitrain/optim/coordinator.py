@@ -4,6 +4,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 from types import SimpleNamespace
+from typing import Any
 
 import torch
 from torch.nn.parameter import is_lazy
@@ -14,6 +15,7 @@ from mpitrain.comm import replicas
 from mpitrain.comm.announcing import FirstStep
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
+from mpitrain.executors.engine.control import Control
 from mpitrain.gradients import left_behind
 from mpitrain.gradients import schedule as schedules
 from mpitrain.gradients.arena import BUCKET_BYTES
@@ -45,15 +47,19 @@ from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import data_of
 from mpitrain.utils.torch_compat import disable_dynamo, never_compile
 
+Closure = Callable[[], Any]  # as for a torch optimizer's `step`
+
 
 class ModelTensors:
     """The tensors of a model and its optimizer at one moment."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
-        self.optimizer, self.model = optimizer, model
+        self.optimizer = optimizer
+        self.model = model
         self.params = parameters_of(optimizer)
         self.names = replicas.names(model, self.params)
-        self.ids, self.group_count = set(map(id, self.params)), len(optimizer.param_groups)
+        self.ids = set(map(id, self.params))
+        self.group_count = len(optimizer.param_groups)
         self.parameters = dict(model.named_parameters())
         self.parameters.update(zip(self.names, self.params, strict=True))
         self.tensors: dict[str, torch.Tensor] = {**self.parameters, **dict(model.named_buffers())}
@@ -79,7 +85,7 @@ class ModelTensors:
             for p in self.params
         ]
 
-    def compare(self, options: Options, comm: Comm, first_group: int = 0) -> None:
+    def compare_with_other_ranks(self, options: Options, comm: Comm, first_group: int = 0) -> None:
         """Raise Disagreement if ranks differ, in hyperparameters only from `first_group` on."""
         groups = [
             group if number >= first_group else {"params": group["params"]}
@@ -90,16 +96,26 @@ class ModelTensors:
 
     def new_tensors(self, old: "ModelTensors | None" = None) -> dict[str, torch.Tensor]:
         """Return the initialized tensors that were lazy in `old`, or not in its optimizer."""
-        added = self.ids - old.ids if old else ()
+        initialized = {name: x for name, x in self.tensors.items() if name not in self.lazy}
+        if old is None:
+            return initialized
+        added = self.ids - old.ids
         return {
-            name: tensor.data if old else tensor  # a write to `data` does not invalidate a graph
-            for name, tensor in self.tensors.items()
-            if name not in self.lazy and (old is None or name in old.lazy or id(tensor) in added)
+            name: tensor.data  # a write to `data` does not invalidate a graph
+            for name, tensor in initialized.items()
+            if name in old.lazy or id(tensor) in added
         }
 
 
 class Coordinator:
-    """The hooks, buckets, channels, strategy, update, autotuning, join state and checks.
+    """The parts of a `DistributedOptimizer` that depend on its parameter list.
+
+        strategy       the compressor and the synchronizer: what is sent, and when
+        gradients      fills the buckets in backward, and leaves the averages in `p.grad`
+        update         runs the wrapped optimizer: at once, deferred or sharded
+        autotuner      chooses the schedule and the bucket assignment
+        joining        lets ranks without batches follow the others
+        consistency    what the ranks compare after each round
 
     The constructor is collective and needs equal replicas. The method `on_lazy_init` is held
     weakly, and called when a lazy module has created its parameters. `release()` removes the hooks
@@ -115,55 +131,103 @@ class Coordinator:
         on_lazy_init: Callable[[], object],
         meter: Meter | None = None,
     ) -> None:
-        self.replica, optimizer, model = replica, replica.optimizer, replica.model
-        params, names = replica.shaped(), replica.names
-        if options["schedule"] in DEFERRED and replica.lazy.intersection(names):
-            options = {**options, "schedule": "wait_free"}  # they need the shape of every parameter
-        self._cleanup = cleanup = ExitStack()  # no callback may refer to this object
-        self.release = weakref.finalize(self, cleanup.close)
+        self.replica = replica
+        self._cleanup = ExitStack()  # no callback may refer to this object
+        self.release = weakref.finalize(self, self._cleanup.close)
         self.release.atexit = False
-        self.same_batches = SameBatchesCheck(params, comm)
-        cleanup.callback(self.same_batches.close)
+        options = _with_usable_schedule(options, replica)
+        schedule = schedules.AUTO if options["schedule"] == "auto" else options["schedule"]
+        params = replica.shaped()
+
+        self.same_batches = SameBatchesCheck(params, comm)  # its hooks must run before `hooks`
+        self._cleanup.callback(self.same_batches.close)
         hooks = Hooks(params)
-        self.strategy = strategy = Strategy(
+        self.strategy = Strategy(
             comm=comm,
-            model=model,
-            optimizer=optimizer,
+            model=replica.model,
+            optimizer=replica.optimizer,
             params=params,
-            names=names,
+            names=replica.names,
             options=options,
             sync=sync,
             set_hooks=hooks.feed,
-            cleanup=cleanup,
-            others=dict(model.named_parameters()),
+            cleanup=self._cleanup,
+            others=dict(replica.model.named_parameters()),
             meter=meter,
         )
-        channel, group = strategy.channel, strategy.gradient_comm
-        control = None if strategy.between_nodes else comm.control  # it spans all ranks
-        schedule = schedules.AUTO if options["schedule"] == "auto" else options["schedule"]
-        self.gradients = gradients = Gradients(
-            *(params, names, channel, strategy.transport, schedules.TABLE[schedule]),
-            BUCKET_BYTES if options["bucket_bytes"] == "auto" else options["bucket_bytes"],
+        control = None if self.strategy.between_nodes else comm.control  # it spans all ranks
+        self.gradients = self._create_reducer(params, schedule, options["bucket_bytes"], control)
+        self.changes = ChangeTracker(self.gradients, control)
+        self.update = self._create_update(schedule, options["shard_state"])
+        self.autotuner = self._create_autotuner(comm, options, schedule)
+        self.joining = Joining(
+            replica.optimizer, self.gradients, comm, replica.model, self.strategy.rounds, sync
+        )
+        self.consistency = ConsistencyCheck(
+            replica.optimizer, self.gradients, comm, sync, self.strategy.drift
+        )
+        self.first_step: FirstStep | None = FirstStep(comm)
+        self._attach_gradient_hooks(hooks)
+        self._watch_model(comm, on_lazy_init)
+
+    def _create_reducer(
+        self,
+        params: list[torch.nn.Parameter],
+        schedule: str,
+        bucket_bytes: int | str,
+        control: Control | None,
+    ) -> Gradients:
+        strategy = self.strategy
+        channel = strategy.channel
+        group = strategy.gradient_comm
+        layout = updates.layout(schedule, group.size, strategy.on_device) | strategy.layout
+        return Gradients(
+            params,
+            self.replica.names,
+            lane=channel,
+            synchronizer=strategy.transport,
+            schedule=schedules.TABLE[schedule],
+            limit=BUCKET_BYTES if bucket_bytes == "auto" else bucket_bytes,
             on_begin=control.start if control else lambda: None,
             buffers=strategy.buffers,
-            sparse=sparse_parameters(model, params),
+            sparse=sparse_parameters(self.replica.model, params),
             rows=lambda sparse: exchange_rows(sparse, channel, group.rank, group.size),
             place=(group.rank, group.size),
             trim=heap.trim,
-            **{**updates.layout(schedule, group.size, strategy.on_device), **strategy.layout},
+            **layout,
         )
-        self.changes = ChangeTracker(gradients, control)
-        self._add_update(options, schedule)
-        self._add_autotuner(comm, options, schedule)
-        self.joining = Joining(optimizer, gradients, comm, model, strategy.rounds, sync)
-        self.consistency = ConsistencyCheck(optimizer, gradients, comm, sync, strategy.drift)
-        self.first_step: FirstStep | None = FirstStep(comm)
+
+    def _create_update(self, schedule: str, shard_state: bool | None) -> Any:
+        replica = self.replica
+        strategy = self.strategy
+        comm = strategy.metered_comm
+        update = updates.make(
+            schedule, replica.optimizer, self.gradients, replica.model, comm, shard_state
+        )
+        detach = update.detach if comm.size > 1 else lambda: None
+        self._cleanup.callback(strategy.gradient_comm.retire, strategy.channel, detach)
+        return update
+
+    def _create_autotuner(self, comm: Comm, options: Options, schedule: str) -> Trials:
+        # Autotuning uses the host's clock, and over NCCL the host does not wait.
+        can_time = not self.strategy.over_nccl
+        return Trials(
+            self.gradients,
+            schedule=options["schedule"] if can_time else schedule,
+            crowded=can_time and crowded(comm.local_size),
+            cut=can_time and options["bucket_bytes"] == "auto" and comm.size > 1,
+            comm=comm,
+            quiet=self.update.synchronize,
+        )
+
+    def _attach_gradient_hooks(self, hooks: Hooks) -> None:
+        strategy = self.strategy
         if trace.started():  # before the gradient hooks, which wait at the end of backward
-            cleanup.callback(Phases(model).detach)
-        cleanup.callback(hooks.detach)
-        if group.size > 1 and (strategy.between_nodes or not strategy.rounds.local):
-            hooks.attach(gradients)
-        self._watch_model(comm, on_lazy_init)
+            self._cleanup.callback(Phases(self.replica.model).detach)
+        self._cleanup.callback(hooks.detach)
+        reduces_in_backward = strategy.between_nodes or not strategy.rounds.local
+        if reduces_in_backward and strategy.gradient_comm.size > 1:
+            hooks.attach(self.gradients)
 
     def _watch_model(self, comm: Comm, on_lazy_init: Callable[[], object]) -> None:
         self.strategy.watch_model(self.replica.model, "optimizer")
@@ -171,21 +235,6 @@ class Coordinator:
         self._watch_for_ddp(comm)
         if self.strategy.sees_discards:
             self._watch_for_zeroed_gradients()
-
-    def _add_update(self, options: Options, schedule: str) -> None:
-        replica, strategy, comm = self.replica, self.strategy, self.strategy.metered_comm
-        self.update = updates.make(
-            schedule, replica.optimizer, self.gradients, replica.model, comm, options["shard_state"]
-        )
-        detach = self.update.detach if comm.size > 1 else lambda: None
-        self._cleanup.callback(strategy.gradient_comm.retire, strategy.channel, detach)
-
-    def _add_autotuner(self, comm: Comm, options: Options, schedule: str) -> None:
-        tune_buckets = options["bucket_bytes"] == "auto"
-        tuned = options["schedule"], crowded(comm.local_size), tune_buckets and comm.size > 1
-        if self.strategy.over_nccl:  # autotuning uses the host's clock, and the host does not wait
-            tuned = schedule, False, False
-        self.autotuner = Trials(self.gradients, *tuned, comm, self.update.synchronize)
 
     def _watch_for_zeroed_gradients(self) -> None:
         """Discard residuals after `model.zero_grad(set_to_none=False)`, which we do not see."""
@@ -202,7 +251,8 @@ class Coordinator:
             self._cleanup.callback(param.register_hook(wrapped).remove)
 
     def _watch_for_ddp(self, comm: Comm) -> None:
-        ranks, replica = getattr(comm, "_ranks", range(comm.size)), self.replica
+        ranks = getattr(comm, "_ranks", range(comm.size))
+        replica = self.replica
         self.double_reduction = DoubleReduction(
             "mt.DistributedOptimizer",
             replica.params,
@@ -212,22 +262,41 @@ class Coordinator:
             self.gradients,
         )
         close = weakref.WeakMethod(self.double_reduction.close)  # it refers to the model
-        self._cleanup.callback(lambda: (method := close()) and method())
+        self._cleanup.callback(_call_if_alive, close)
 
-    def _watch_lazy_modules(self, callback: Callable[[], Callable[[], object] | None]) -> None:
+    def _watch_lazy_modules(self, callback: weakref.WeakMethod[Any]) -> None:
         def hook(module: torch.nn.Module, args: object) -> None:  # runs after torch's own
-            if (method := callback()) is not None:
-                method()
+            _call_if_alive(callback)
 
         for name in {name.rpartition(".")[0] for name in self.replica.lazy}:
             module = self.replica.model.get_submodule(name)
             self._cleanup.callback(left_behind.before(module, disable_dynamo(hook)).remove)
 
-    def pin_buckets(self) -> None:
-        """Before a save, stop tuning the buckets if results depend on them. Collective."""
-        comm = self.strategy.gradient_comm
-        if self.strategy.codecs or (comm.size > 2 and not getattr(comm, "reproducible", False)):
-            self.autotuner.pin()
+    # -- a training step -------------------------------------------------------------------------
+
+    def begin_step(self, closure: Closure | None) -> Closure | None:
+        """Prepare the ranks and the method for the update; return the closure to step with."""
+        gradients = self.gradients
+        if gradients.attendance.joining:  # ranks without batches need the gradients too
+            gradients.settle()
+            self.joining.begin_step()
+        return self.strategy.before_step(closure, reduced=lambda: gradients.settled)
+
+    def update_parameters(self, closure: Closure | None, amp: dict[str, Any]) -> Any:
+        """Average the gradients unless backward has, and run the wrapped optimizer's `step`.
+
+        `amp` holds the attributes that a GradScaler sets on the optimizer.
+        """
+        return self.strategy.update(self.update.step, closure, amp)
+
+    def end_step(self) -> None:
+        """Mark the gradients as used up, and run the checks that need no message."""
+        self.same_batches.step()
+        self.gradients.changed()
+        self.changes.note()
+        if self.strategy.needs_scale:
+            self.consistency.check_scaler_known()
+        self.end_first_step()
 
     def end_first_step(self) -> None:
         """Stop extending the timeout for the first step."""
@@ -235,13 +304,36 @@ class Coordinator:
             self.first_step.end()
             self.first_step = None
 
+    def discard_gradients(self) -> None:
+        """Forget the backward passes after the last step, before the gradients are cleared."""
+        self.gradients.end()
+        self.gradients.changed()
+        self.joining.cleared = True
+        self.strategy.zero_grad()
+
+    # -- saving, rebuilding and closing ----------------------------------------------------------
+
+    def pin_buckets(self) -> None:
+        """Before a save, stop tuning the buckets if results depend on them. Collective."""
+        comm = self.strategy.gradient_comm
+        sum_order_varies = comm.size > 2 and not getattr(comm, "reproducible", False)
+        if self.strategy.codecs or sum_order_varies:
+            self.autotuner.pin()
+
+    def continue_from(self, old: "Coordinator") -> None:
+        """Take over the state of a finished Coordinator with other parameters."""
+        self.strategy.continue_from(old.strategy)
+        self.double_reduction.found = old.double_reduction.found
+        self.gradients.syncing = old.gradients.syncing
+
     def finish(self, average: bool) -> None:
         """Complete everything in flight and gather sharded state. Collective.
 
         With `average`, optimizer state that differs between ranks is averaged too. Residuals are
         not, because `close()` drops them.
         """
-        groups, known = self.replica.optimizer.param_groups, self.replica.ids
+        groups = self.replica.optimizer.param_groups
+        known = self.replica.ids
         all_groups = list(groups)  # updates in flight were computed without the new groups
         groups[:] = [g for g in groups if not g["params"] or known & set(map(id, g["params"]))]
         try:
@@ -256,3 +348,16 @@ class Coordinator:
         finally:
             groups[:] = all_groups
         self.joining.close()
+
+
+def _with_usable_schedule(options: Options, replica: ModelTensors) -> Options:
+    """Deferred updates need the shape of every parameter, so they wait for lazy modules."""
+    if options["schedule"] in DEFERRED and replica.lazy.intersection(replica.names):
+        return {**options, "schedule": "wait_free"}
+    return options
+
+
+def _call_if_alive(reference: weakref.WeakMethod[Any]) -> None:
+    method = reference()
+    if method is not None:
+        method()

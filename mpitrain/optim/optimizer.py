@@ -1,19 +1,18 @@
 """A torch optimizer that steps with the gradients averaged over all ranks.
 
-    loss.backward()    hooks fill buckets, full buckets are all-reduced, p.grad is the average
-    optimizer.step()   1. the wrapped optimizer updates the parameters           (updates/)
-                       2. the synchronizer communicates if a round ends          (strategy)
-                       3. ranks exchange checksums and stop or save requests     (consistency)
+Start with `DistributedOptimizer.__init__` and `DistributedOptimizer.step`. The work of backward is
+done by hooks, which fill buckets and all-reduce them, so that `p.grad` is the average at its end.
 
-A `Coordinator` holds all of these parts. It is rebuilt when the parameter list changes, while this
-wrapper keeps its identity, so that schedulers stay valid.
+A `Coordinator` holds the hooks and all other parts that depend on the parameter list. It is rebuilt
+when that list changes. The wrapper keeps its identity, so that schedulers stay valid, and owns what
+outlasts a rebuild: the step count, the byte counts and the save requests.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, NoReturn, TypedDict
+from typing import Any, NamedTuple, NoReturn, TypedDict
 from weakref import WeakValueDictionary
 
 import torch
@@ -26,10 +25,10 @@ from mpitrain.comm.world import current
 from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.gradients.exchange import Gradients
-from mpitrain.optim.coordinator import Coordinator, ModelTensors
+from mpitrain.optim.coordinator import Closure, Coordinator, ModelTensors
 from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful
-from mpitrain.optim.options import check_options, warn_about_combination
-from mpitrain.runtime import steps
+from mpitrain.optim.options import Options, check_options, warn_about_combination
+from mpitrain.runtime import steps as process_steps
 from mpitrain.runtime.preemption import stop_flag
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.inner.optimizer_state import compare_state
@@ -46,6 +45,45 @@ _wrappers: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary(
 
 class _NoKeywords(TypedDict):
     """Lets type checkers reject what `**unknown` takes only to suggest the nearest name."""
+
+
+class _SaveRequests:
+    """Tells whether the control all-reduce of the last step has brought a request to save."""
+
+    def __init__(self, comm: Comm) -> None:
+        self.in_last_step = False
+        self._control = comm.control
+        self._seen = comm.control.saves  # it counts the requests for all optimizers of `comm`
+
+    def end_round(self) -> None:
+        self.in_last_step = self._control.saves > self._seen
+        self._seen = self._control.saves
+
+    def continue_round(self) -> None:
+        self.in_last_step = False
+
+
+class _ParameterCheck:
+    """Compares all parameters bitwise between the ranks, for the option `check_every`."""
+
+    def __init__(self, comm: Comm) -> None:
+        self._comm = comm
+        self._unchecked_steps = 0
+
+    def compare_if_due(self, parts: Coordinator, every: int) -> None:
+        """Call it after each step. Within a round of local steps, it waits for the round's end."""
+        self._unchecked_steps += 1
+        if 0 < every <= self._unchecked_steps and parts.strategy.rounds.level:
+            self._unchecked_steps = 0
+            gradients = parts.gradients
+            replicas.compare(replicas.bits(gradients.names, gradients.params), self._comm)
+
+
+class _EmptyStateDict(NamedTuple):
+    """The containers in a state dict that we returned before the optimizer had any state."""
+
+    state: dict[Any, Any]
+    params: list[Any]  # of the first group
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
@@ -114,30 +152,55 @@ class DistributedOptimizer(torch.optim.Optimizer):
         scaler: torch.amp.GradScaler | None = None,
         **unknown: Unpack[_NoKeywords],
     ) -> None:
-        options: dict[str, Any] = {"schedule": schedule, "algorithm": algorithm}
-        options.update(bucket_bytes=bucket_bytes, compressor=compressor, synchronizer=synchronizer)
-        options.update(shard_state=shard_state, check_every=check_every, buffers=buffers)
-        self._options = check_options(unknown, optimizer, model, DistributedOptimizer, **options)
-        self.inner = optimizer
-        self.comm = comm or current()
-        self.check_every = check_every
-        super().__setstate__({})  # initializes torch's hooks, but no state or groups
-        self.asynchronous = traits_of(self._options["synchronizer"]).own_pace
-        self.companions = SchedulerSync(optimizer, scaler)
-        self.steps = self._unchecked_steps = 0
-        self._saves = (self.comm.control.saves,) * 2  # requests up to each of the last two steps
-        self._in_join, self._waited_before = False, 0.0
-        self._coordinator: Coordinator | None = None
-        self._meter = Meter(self.comm.size, self.comm.nodes, self.comm.rank)
-        self._empty_state: tuple[Any, Any] = None, None  # see `_lost_moments`
+        options = check_options(
+            unknown,
+            optimizer,
+            model,
+            DistributedOptimizer,
+            schedule=schedule,
+            algorithm=algorithm,
+            bucket_bytes=bucket_bytes,
+            compressor=compressor,
+            synchronizer=synchronizer,
+            shard_state=shard_state,
+            check_every=check_every,
+            buffers=buffers,
+        )
+        self._set_attributes(optimizer, comm or current(), options, scaler)
         replica = ModelTensors(optimizer, model)
-        replica.check(self._options, self.comm.size)
-        warn_about_combination(self._options, optimizer, self.comm)
-        polling.possible = True
-        replica.compare(self._options, self.comm)
-        self._close_conflicting(replica)
-        self._build(replica)
+        replica.check(options, self.comm.size)
+        warn_about_combination(options, optimizer, self.comm)
+        polling.possible = True  # the program may read `stop_requested`, even if rarely
+
+        # From here on the ranks communicate.
+        replica.compare_with_other_ranks(options, self.comm)
+        self._close_conflicting_wrappers(replica)
+        self._broadcast_from_rank_0(replica.new_tensors())
+        self._build_parts(replica)
         _wrappers[id(self)] = self
+
+    def _set_attributes(
+        self,
+        optimizer: torch.optim.Optimizer,
+        comm: Comm,
+        options: Options,
+        scaler: torch.amp.GradScaler | None,
+    ) -> None:
+        self.inner = optimizer
+        self.comm = comm
+        self.check_every: int = options["check_every"]
+        super().__setstate__({})  # initializes torch's hooks, but no state or groups
+        self.asynchronous = traits_of(options["synchronizer"]).own_pace
+        self.companions = SchedulerSync(optimizer, scaler)
+        self.steps = 0
+        self._options = options
+        self._coordinator: Coordinator | None = None  # None while this wrapper is closed
+        self._in_join = False
+        self._parameter_check = _ParameterCheck(comm)
+        self._save_requests = _SaveRequests(comm)
+        self._meter = Meter(comm.size, comm.nodes, comm.rank)
+        self._waited_before = 0.0  # seconds, with earlier Coordinators
+        self._empty_state_dict: _EmptyStateDict | None = None  # see `_dcp_skipped_state`
 
     # -- a training step -------------------------------------------------------------------------
 
@@ -154,50 +217,44 @@ class DistributedOptimizer(torch.optim.Optimizer):
             Disagreement: The ranks called different collectives or used other hyperparameters.
             UsageError: The optimizer is closed.
         """
+        closure = self._adopt_new_parameters(closure)
         parts = self._parts
-        if closure is not None:
-            closure = as_called(closure)
-        if parts.replica.lazy or not parts.consistency.hyperparameters.follow_groups():
-            closure = self._prepare_new_parameters(closure)
-            parts = self._parts
-        gradients, strategy = parts.gradients, parts.strategy
         with trace.span("optimizer"):
-            if gradients.attendance.joining:
-                gradients.settle()
-                parts.joining.begin_step()
-            closure = strategy.before_step(closure, lambda: gradients.settled)
-            result = strategy.update(parts.update.step, closure, vars(self))
-            if strategy.step():
-                self._end_round()
-            else:
-                self._saves = self._saves[1], self._saves[1]
-            parts.same_batches.step()
-            gradients.changed()
-            parts.changes.note()
-        if strategy.needs_scale and parts.consistency.hyperparameters.scale is not None:
-            self.companions.require_scaler()
-        self.steps += strategy.pop_steps(default=1)
-        self.comm.note_step(self.steps)
-        steps.made += 1
-        parts.end_first_step()
-        trace.step(self.steps)
-        self._unchecked_steps += 1
-        if 0 < self.check_every <= self._unchecked_steps and strategy.rounds.level:
-            self._unchecked_steps = 0
-            replicas.compare(replicas.bits(gradients.names, gradients.params), self.comm)
+            closure = parts.begin_step(closure)
+            result = parts.update_parameters(closure, amp=vars(self))
+            self._end_round_if_due(parts)
+            parts.end_step()
+        self._record_step(parts)
+        self._parameter_check.compare_if_due(parts, every=self.check_every)
         return result
 
+    def _end_round_if_due(self, parts: Coordinator) -> None:
+        """Let the synchronizer act. Without one, every step is a round."""
+        round_ended = parts.strategy.synchronize_if_due()
+        if round_ended:
+            self._end_round()
+        else:
+            self._save_requests.continue_round()
+
     def _end_round(self) -> None:
-        """Complete the control all-reduce: checksums, stop and save requests, autotuning."""
-        parts, control = self._parts, self.comm.control
-        strategy = parts.strategy
-        if strategy.buffers.enabled:
-            strategy.buffers.update()
-        checksum = parts.consistency.checksum(self.steps, strategy.rounds)
-        control.finish(parts.gradients.lane.lane, checksum)
-        self._saves = self._saves[1], control.saves
-        if not (parts.autotuner.over or strategy.rounds.local):
+        """Do what all ranks do together after a round. In `join`, also those without batches."""
+        parts = self._parts
+        rounds, buffers = parts.strategy.rounds, parts.strategy.buffers
+        if buffers.enabled:
+            buffers.update()
+        # The control all-reduce compares the checksums, and carries requests to stop or to save.
+        checksum = parts.consistency.checksum(self.steps, rounds)
+        self.comm.control.finish(parts.gradients.lane.lane, checksum)
+        self._save_requests.end_round()
+        if not (parts.autotuner.over or rounds.local):
             parts.autotuner.step()
+
+    def _record_step(self, parts: Coordinator) -> None:
+        """Advance `steps`, and tell those that report on the run's progress."""
+        self.steps += parts.strategy.pop_steps(default=1)
+        self.comm.note_step(self.steps)  # for the watchdog's status page
+        process_steps.made += 1  # for the launcher; it counts the calls of all optimizers
+        trace.step(self.steps)
 
     @never_compile
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -211,10 +268,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             return self.inner.zero_grad(set_to_none=set_to_none)
         if len(self.inner.param_groups) != parts.replica.group_count:
             parts = self._refresh()
-        parts.gradients.end()
-        parts.gradients.changed()
-        parts.joining.cleared = True
-        parts.strategy.zero_grad()
+        parts.discard_gradients()
         self.inner.zero_grad(set_to_none=set_to_none)
         parts.changes.note()
 
@@ -224,12 +278,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         Run the last backward of a step outside it; otherwise `step` reduces, without overlap.
         """
-        syncing, self.gradients.syncing = self.gradients.syncing, False
+        was_syncing = self.gradients.syncing
+        self.gradients.syncing = False
         try:
             yield
         finally:
             if self._coordinator is not None:  # the body may have replaced or closed it
-                self.gradients.syncing = syncing
+                self.gradients.syncing = was_syncing
                 self.gradients.changed()
 
     @never_compile
@@ -302,7 +357,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 from the ranks that have finished.
         """
         parts = self._refresh()
-        actions = {
+        actions = {  # what a rank without batches does when the others announce it
             "step": self.step,
             "zero_grad": self.zero_grad,
             "synchronize": parts.update.synchronize,
@@ -311,12 +366,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
             "end round": self._end_round,
             "count": self._advance_steps,
         }
-        outer, self._in_join = self._in_join, True
+        was_in_join = self._in_join
+        self._in_join = True
         try:
             with parts.joining.context(divide, actions):
                 yield
         finally:
-            self._in_join = outer
+            self._in_join = was_in_join
             parts.strategy.exit_check.clear()  # the end of the block ends the round
 
     def _advance_steps(self, minimum: int) -> int:
@@ -337,7 +393,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             Disagreement: On all ranks, if their groups differ.
         """
         self._check_not_in_join("add_param_group()")
-        groups, count = self.inner.param_groups, len(self.inner.param_groups)
+        groups = self.inner.param_groups
+        count = len(groups)
         try:
             replica = self._checked_replica(lambda: self.inner.add_param_group(param_group))
         except BaseException:
@@ -383,35 +440,48 @@ class DistributedOptimizer(torch.optim.Optimizer):
             )
         return self._coordinator
 
-    def _build(self, replica: ModelTensors, old: ModelTensors | None = None) -> None:
-        replicas.broadcast_parameters(replica.new_tensors(old), metered(self.comm, self._meter))
+    def _broadcast_from_rank_0(self, tensors: dict[str, torch.Tensor]) -> None:
+        replicas.broadcast_parameters(tensors, metered(self.comm, self._meter))
+
+    def _build_parts(self, replica: ModelTensors) -> None:
         self._coordinator = Coordinator(
-            replica, self.comm, self._options, self.companions, self._refresh, self._meter
+            replica,
+            self.comm,
+            self._options,
+            sync=self.companions,
+            on_lazy_init=self._refresh,
+            meter=self._meter,
         )
 
     def _release(self) -> None:
-        if (parts := self._coordinator) is not None:
-            self.steps += parts.strategy.pop_steps()
-            self._waited_before = self.waited
-            self._last_traffic, self._last_layout = self.traffic, self.layout
-            self._coordinator = None
-            parts.end_first_step()
-            parts.release()
+        """Drop the Coordinator, and keep its statistics. Local."""
+        parts = self._coordinator
+        if parts is None:
+            return
+        self.steps += parts.strategy.pop_steps()
+        self._waited_before = self.waited
+        self._last_traffic = self.traffic
+        self._last_layout = self.layout
+        self._coordinator = None
+        parts.end_first_step()
+        parts.release()
 
     def _rebuild(self, replica: ModelTensors) -> None:
+        """Replace the Coordinator by one for `replica`. Collective."""
         old = self._parts
         old.finish(average=False)
         self._release()
-        self._build(replica, old.replica)
-        self._parts.strategy.continue_from(old.strategy)
-        self._parts.double_reduction.found = old.double_reduction.found
-        self.gradients.syncing = old.gradients.syncing
+        self._broadcast_from_rank_0(replica.new_tensors(old.replica))
+        self._build_parts(replica)
+        self._parts.continue_from(old)
 
     def _refresh(self) -> Coordinator:
         """Rebuild if lazy modules were initialized or the wrapped optimizer has new parameters."""
         old = self._parts.replica
         now = ModelTensors(self.inner, old.model)
-        if now.ids - old.ids or old.lazy - now.lazy:
+        added = now.ids - old.ids
+        initialized = old.lazy - now.lazy
+        if added or initialized:
             self._check_not_in_join("adding parameters or the first forward of a lazy module")
             self._rebuild(self._checked_replica())
         old.group_count = now.group_count
@@ -419,58 +489,93 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _checked_replica(self, change: Callable[[], None] = lambda: None) -> ModelTensors:
         """Apply `change`; return the new tensors, or raise on all ranks if any finds a fault."""
-        old, problem = self._parts.replica, None
-        if (rounds := self._parts.strategy.rounds).clerk:
+        old = self._parts.replica
+        rounds = self._parts.strategy.rounds
+        if rounds.clerk:
             rounds.finish()  # a late asynchronous rank cannot end its step while we block
+        own_problem = None
         try:
             change()
             replica = ModelTensors(self.inner, old.model)
             replica.check(self._options, self.comm.size)
-            if names := list(self._conflicts(replica, self.gradients.attached)):
+            if names := list(self._find_conflicts(replica, has_hooks=self.gradients.attached)):
                 raise UsageError(f"{names[0]!r} belongs to another DistributedOptimizer; close it")
         except Exception as error:
-            problem = f"cannot add parameters on rank {self.comm.rank}: {error}"
-        if problem := next(filter(None, self.comm.all_gather_object(problem)), None):
-            raise UsageError(problem)
-        replica.compare(self._options, self.comm, old.group_count)  # schedulers may be out of step
+            own_problem = f"cannot add parameters on rank {self.comm.rank}: {error}"
+        for problem in self.comm.all_gather_object(own_problem):
+            if problem:
+                raise UsageError(problem)
+        # The schedulers of the older groups may be out of step.
+        replica.compare_with_other_ranks(self._options, self.comm, first_group=old.group_count)
         return replica
 
-    def _prepare_new_parameters(self, closure: Callable[[], Any] | None) -> Any:
-        """Take in new parameters at the start of `step`; return the closure to step with."""
-        if self.comm.size > 1 and not self._parts.consistency.hyperparameters.follow_groups():
+    def _adopt_new_parameters(self, closure: Closure | None) -> Closure | None:
+        """Rebuild for parameters that the parts lack, and return the closure to step with.
+
+        Those of lazy modules come with the first forward, which may be that of `closure`. Others
+        can be adopted only on a single rank, because backward has not averaged their gradients.
+        """
+        parts = self._parts
+        if closure is not None:
+            closure = as_called(closure)
+        has_lazy_modules = bool(parts.replica.lazy)
+        follow_groups = parts.consistency.hyperparameters.follow_groups
+        if not has_lazy_modules and follow_groups():
+            return closure
+        if self.comm.size > 1 and not follow_groups():
             raise UsageError(
                 "parameters were added to the wrapped optimizer, so their gradients were not "
                 "averaged: call add_param_group() on the DistributedOptimizer, on all ranks"
             )
-        with torch.enable_grad():  # its forward may rebuild, which must precede the update
-            losses = [closure()] if closure and self._parts.replica.lazy else []
+        if closure is not None and has_lazy_modules:  # its forward rebuilds, before the update
+            closure = _run_ahead(closure)
         self._refresh()
-        return closure and (lambda: losses.pop() if losses else closure())
+        return closure
 
-    def _conflicts(self, replica: ModelTensors, hooked: bool) -> dict[str, DistributedOptimizer]:
-        """Return, by a shared parameter, the wrappers that rule out one with or without hooks."""
-        found, names = {}, dict(zip(map(id, replica.params), replica.names, strict=True))
+    def _find_conflicts(
+        self, replica: ModelTensors, has_hooks: bool
+    ) -> dict[str, DistributedOptimizer]:
+        """Return the open wrappers that rule out one for `replica`, by a parameter that they share.
+
+        Two wrappers of a parameter conflict if both reduce it in backward, or if the other has
+        sharded the state of our torch optimizer. `has_hooks` says whether we reduce in backward.
+        """
+        names = dict(zip(map(id, replica.params), replica.names, strict=True))
+        conflicts = {}
         for other in [reference() for reference in _wrappers.valuerefs()]:
-            if other is not None and other is not self and (parts := other._coordinator):
-                shards = other.inner is self.inner and other.sharded
-                shared = [names[param_id] for param_id in parts.replica.ids & names.keys()]
-                if shared and (shards or hooked and parts.gradients.attached):
-                    found[min(shared)] = other
-        return found
+            if other is None or other is self:
+                continue
+            parts = other._coordinator
+            if parts is None:
+                continue
+            shared = [names[param_id] for param_id in parts.replica.ids & names.keys()]
+            both_reduce = has_hooks and parts.gradients.attached
+            shards_our_state = other.inner is self.inner and other.sharded
+            if shared and (both_reduce or shards_our_state):
+                conflicts[min(shared)] = other
+        return conflicts
 
-    def _close_conflicting(self, replica: ModelTensors) -> None:
-        owners, gather = self._conflicts(replica, self.comm.size > 1), self.comm.all_gather_object
-        if self._options["synchronizer"] is not None and any(gather(bool(owners))):
-            self._build(replica, replica)  # only a built synchronizer shows whether it needs hooks
-            owners = self._conflicts(replica, self.gradients.attached)
+    def _close_conflicting_wrappers(self, replica: ModelTensors) -> None:
+        """Close the earlier wrappers that `_find_conflicts` names. Collective.
+
+        `close` needs all ranks, but an abandoned wrapper may have been collected on some only.
+        Then the rest release it without communicating, as they do with a wrapper of another
+        communicator, unless that would lose per-rank state.
+        """
+        comm = self.comm
+        owners = self._find_conflicts(replica, has_hooks=comm.size > 1)
+        has_synchronizer = self._options["synchronizer"] is not None
+        if has_synchronizer and any(comm.all_gather_object(bool(owners))):
+            self._build_parts(replica)  # only a built synchronizer shows whether it needs hooks
+            owners = self._find_conflicts(replica, has_hooks=self.gradients.attached)
             self._release()
-        # An abandoned optimizer may have been collected on some ranks only.
-        alive = gather([name for name in owners if owners[name].comm is self.comm])
+        own_names = [name for name, owner in owners.items() if owner.comm is comm]
+        names_by_rank = comm.all_gather_object(own_names)
         for name, owner in sorted(owners.items()):
-            per_rank = owner.sharded or owner._parts.strategy.rounds.local
-            if all(name in names for names in alive):
+            has_per_rank_state = owner.sharded or owner._parts.strategy.rounds.local
+            if all(name in names for names in names_by_rank):
                 owner.close()
-            elif owner.comm is self.comm or not per_rank:
+            elif owner.comm is comm or not has_per_rank_state:
                 owner._release()
             else:
                 raise UsageError(
@@ -493,7 +598,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Raises:
             UsageError: The state is sharded; use `full_state_dict`.
         """
-        return self._packed(self._with_strategy(self._update.state_dict()))
+        return self._pack_for_dcp(self._add_method_state(self._update.state_dict()))
 
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that is equal on all ranks, which must all call it.
@@ -507,7 +612,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._coordinator.strategy.average()
         if self._coordinator.strategy.stateful:  # otherwise the result holds no buckets
             self._pin_buckets()
-        return self._with_strategy(self._coordinator.update.full_state_dict())
+        return self._add_method_state(self._coordinator.update.full_state_dict())
 
     def _check_replicated(self) -> None:
         """Report an optimizer of which one rank's state is not the whole. Collective."""
@@ -550,18 +655,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         return Stateful(state_dict, load_state_dict, load_entry)
 
-    def _packed(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+    def _pack_for_dcp(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         """Let DCP load into a new optimizer, whose "state" is empty; see `dcp_state`."""
-        if extra := state_dict.get("mpitrain"):
-            inner, strategy = state_dict.get("state", {}), self._parts.strategy
-            # A copy on the host would double the size of a file of torch.save.
-            more = {
-                "inner": None if inner and strategy.on_device else inner,
-                "plan": extra.pop("plan"),
-            }
-            extra["method"] = strategy.state.pack(extra["method"], **more)
-            if not inner:
-                extra["new"] = {}  # DCP neither stores nor overwrites an empty dict
+        extra = state_dict.get("mpitrain")
+        if not extra:
+            return state_dict
+        strategy = self._parts.strategy
+        inner = state_dict.get("state", {})
+        # A copy on the host would double the size of a file of torch.save.
+        packed_inner = None if inner and strategy.on_device else inner
+        plan = extra.pop("plan")
+        extra["method"] = strategy.state.pack(extra["method"], inner=packed_inner, plan=plan)
+        if not inner:
+            extra["new"] = {}  # DCP neither stores nor overwrites an empty dict
         return state_dict
 
     def _keeping_pieces(self) -> AbstractContextManager[None]:
@@ -577,9 +683,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """`Checkpoints` calls it before it stores the buckets. Collective."""
         self._parts.pin_buckets()
 
-    def _with_strategy(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+    def _add_method_state(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         if state_dict.get("state") == {} and state_dict.get("param_groups"):
-            self._empty_state = state_dict["state"], state_dict["param_groups"][0]["params"]
+            first_group = state_dict["param_groups"][0]
+            self._empty_state_dict = _EmptyStateDict(state_dict["state"], first_group["params"])
         if self._coordinator is None or not self._parts.strategy.stateful:
             return state_dict
         extra = {
@@ -593,38 +700,44 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         Without the key "mpitrain", compressor and synchronizer keep their state.
         """
-        parts, plain = self._refresh(), dict(state_dict)
+        parts = self._refresh()
+        strategy = parts.strategy
+        plain = dict(state_dict)
         extra = plain.pop("mpitrain", None)
-        method = extra and parts.strategy.state.unpack(extra["method"], warns=self.comm.rank == 0)
-        inner = method.pop("inner", None) if method else None
-        if extra and "new" in extra and not plain.get("state") and inner is not None:
-            plain["state"] = inner
-        elif self._lost_moments(plain):
-            parts.strategy.checks.warn_once(
+        method = extra and strategy.state.unpack(extra["method"], warns=self.comm.rank == 0)
+        packed_inner = method.pop("inner", None) if method else None  # see `_pack_for_dcp`
+        is_filled_by_dcp = extra and "new" in extra and not plain.get("state")
+        if is_filled_by_dcp and packed_inner is not None:
+            plain["state"] = packed_inner
+        elif self._dcp_skipped_state(plain):
+            strategy.checks.warn_once(
                 "the wrapped optimizer's state, such as moments, was saved, but is not loaded, "
                 "because torch.distributed.checkpoint reads only the keys that a new optimizer "
                 "has: load it with optimizer.stateful().load(checkpoint_id, key)"
             )
         parts.update.load_state_dict(plain)
-        keys = (key for group in plain.get("param_groups", ()) for key in group["params"])
-        has_named_keys = isinstance(next(keys, 0), str)  # torch's own are numbers
         if extra is not None:
             self.resume_plan(extra.get("plan", method.get("plan")))
-            parts.strategy.state.load_state_dict(method)
-        elif parts.strategy.needs_steps and has_named_keys:
+            strategy.state.load_state_dict(method)
+        elif strategy.needs_steps and _has_named_keys(plain):
             warn(
                 f"get_state_dict() drops the state of compressor and synchronizer: {USE_STATEFUL}",
                 ResultWarning,
             )
 
-    def _lost_moments(self, loaded: dict[str, Any]) -> bool:
-        """Say whether DCP has filled our own state dict: it replaces lists, but no empty dict."""
-        state, params = self._empty_state
-        if state is None or state or loaded.get("state") is not state:
+    def _dcp_skipped_state(self, loaded: dict[str, Any]) -> bool:
+        """Say whether DCP has loaded into a state dict of ours, and left its "state" empty.
+
+        DCP replaces lists, but no empty dict. So "state" is still our object, and "params" is not.
+        """
+        empty = self._empty_state_dict
+        if empty is None or empty.state or loaded.get("state") is not empty.state:
             return False
         groups = loaded["param_groups"]
-        stateless = type(self.inner) is torch.optim.SGD and not any(x["momentum"] for x in groups)
-        return groups[0]["params"] is not params and not stateless
+        is_sgd = type(self.inner) is torch.optim.SGD
+        if is_sgd and not any(group["momentum"] for group in groups):  # it has no state to lose
+            return False
+        return groups[0]["params"] is not empty.params
 
     def register_state(self, *objects: Any) -> None:
         """Register the schedulers and the GradScaler, in the same order on all ranks.
@@ -680,7 +793,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def save_requested(self) -> bool:
         """Whether any rank was asked, during the last step, to save a checkpoint and continue."""
-        return self._saves[1] > self._saves[0]
+        return self._save_requests.in_last_step
 
     @property
     def sharded(self) -> bool:
@@ -699,8 +812,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if not parts.double_reduction.found:
             return own
         added = parts.strategy.dense_off_node
-        off_node = {"off_node": own.off_node + added, "total_off_node": own.total_off_node + added}
-        return own._replace(sent=own.sent + own.dense, **off_node)
+        return own._replace(
+            sent=own.sent + own.dense,
+            off_node=own.off_node + added,
+            total_off_node=own.total_off_node + added,
+        )
 
     @property
     def layout(self) -> dict[str, Any]:
@@ -754,3 +870,16 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def __repr__(self) -> str:
         return f"DistributedOptimizer({self.inner!r})"
+
+
+def _run_ahead(closure: Closure) -> Closure:
+    """Call `closure`, and return one whose first call only returns that result."""
+    with torch.enable_grad():
+        losses = [closure()]
+    return lambda: losses.pop() if losses else closure()
+
+
+def _has_named_keys(state_dict: dict[str, Any]) -> bool:
+    """Say whether DCP's `get_state_dict` made it: an optimizer's own keys are numbers."""
+    keys = (key for group in state_dict.get("param_groups", ()) for key in group["params"])
+    return isinstance(next(keys, 0), str)

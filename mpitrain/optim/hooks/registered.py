@@ -347,7 +347,8 @@ class RegisteredMethod:
         if self._owns_buffers and not strategy.rounds.local:
             strategy.buffers.synchronize()
         strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
-        if strategy.step() and strategy.rounds.local and isinstance(strategy.rounds, LocalRounds):
+        round_ended = strategy.synchronize_if_due()
+        if round_ended and strategy.rounds.local and isinstance(strategy.rounds, LocalRounds):
             self._compare_replicas(strategy.rounds)
         if trace.on:
             self._trace_traffic()

@@ -440,7 +440,7 @@ class Strategy:
             return self.rounds.update(step, closure, amp)
         return step(closure)
 
-    def step(self) -> bool:
+    def synchronize_if_due(self) -> bool:
         """Commit the residuals and synchronize if due; return whether a round has ended."""
         self._meter.step(self._nbytes)
         self.state.averaged = False
@@ -452,7 +452,7 @@ class Strategy:
         if self.rounds.local:
             self.state.release_loaded(self._params)
         round_ended = self.rounds.step()
-        self.exit_check.note_step(self.rounds.local and not self.rounds.level)
+        self.exit_check.set_due(self.rounds.local and not self.rounds.level)
         if round_ended and self.rounds.local and self.rounds.level and not self.rounds.uneven:
             self.drift.sample(self._optimizer, others=True)
         if round_ended and self._tuner is not None:

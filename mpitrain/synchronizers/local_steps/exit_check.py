@@ -44,7 +44,7 @@ class ExitCheck:
         self._owner = ""
         self.clear()
 
-    def note_step(self, replicas_differ: bool) -> None:
+    def set_due(self, replicas_differ: bool) -> None:
         if replicas_differ and self._owner:
             _due[self] = self._owner
         else:
