@@ -1,0 +1,43 @@
+"""Opens the channels of one `Strategy`, and returns them when it is released."""
+
+from contextlib import ExitStack
+from typing import Any
+
+from mpitrain.utils.protocols import Comm
+
+
+class Channels:
+    """Opens channels on `comm` or on its subgroups. Closing `cleanup` releases them.
+
+    Args:
+        on_device: Whether any parameter is on a GPU.
+        mpi_only: Whether to keep GPU tensors off NCCL, where there is a choice.
+
+    Attributes:
+        single_queue: All channels share one ordered queue, as on a torch process group.
+        over_nccl: GPU tensors are sent over NCCL, so that the host does not wait for them.
+        before_release: Its callbacks run before the first channel is released.
+    """
+
+    def __init__(self, comm: Comm, cleanup: ExitStack, *, on_device: bool, mpi_only: bool) -> None:
+        self._comm = comm
+        self._cleanup = cleanup
+        self._mpi_only = mpi_only
+        self.before_release = ExitStack()
+        self.single_queue: bool = getattr(comm, "single_queue", False)
+        has_nccl = on_device and getattr(comm, "device_backend", "mpi") == "nccl"
+        self.over_nccl = has_nccl and (self.single_queue or not mpi_only)
+
+    def open(self, name: str, comm: Comm | None = None, **options: Any) -> Any:
+        """Return a new channel of `comm`, by default of all ranks. Collective."""
+        comm = comm or self._comm
+        channel = self.open_unowned(name, comm, **options)
+        self._cleanup.callback(comm.retire, channel, self.before_release.close)
+        return channel
+
+    def open_unowned(self, name: str, comm: Comm, **options: Any) -> Any:
+        """Return a new channel of `comm`, which the caller must release. Collective."""
+        channel = comm.lane(name, **options)
+        channel.lane.mpi_only = self._mpi_only
+        self._comm.control.apart(channel.lane)  # another optimizer's step does not compare it
+        return channel
