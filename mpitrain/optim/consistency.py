@@ -37,7 +37,8 @@ SAMPLE_ELEMENTS = 1 << 22  # of a larger parameter, each sample reads the next b
 UNREDUCED_STEPS = 5  # in a row; fewer may reuse a gradient, or only create the optimizer's state
 DRIFT_TOLERANCE = 1e-3  # of the mean weight; above rounding, which may differ between processors
 _MUTABLE = torch.Tensor, list
-SCALE, FORMAT = "the scale of the GradScaler", "the memory format of the model"
+SCALE = "the scale of the GradScaler"
+FORMAT = "the memory format of the model"
 REMEDY = (
     "the replicas diverge from here on. Make the same changes to model and optimizer on all "
     "ranks; average a scheduler's input, such as a validation loss, with "
@@ -89,7 +90,8 @@ class Hyperparameters:
 
     def __init__(self, optimizer: torch.optim.Optimizer, compare: Callable[[Any], None]) -> None:
         self.scale: object = None  # the loss scale of the last step
-        self._optimizer, self._checksum = optimizer, Checksum(0, [], compare)
+        self._optimizer = optimizer
+        self._checksum = Checksum(0, [], compare)
         self._indices = {id(param): index for index, param in enumerate(parameters_of(optimizer))}
         self._members: list[list[int]] = []
         self.follow_groups()
@@ -330,14 +332,20 @@ class ConsistencyCheck:
         """Return what this rank has used for step number `step`; None if ranks may differ."""
         if self._comm.size == 1 or rounds.uneven:
             return None
-        gradients = self._gradients
-        scaler = self._sync.active_scaler() if self._sync.may_scale or step == 0 else None
-        if rounds.local:  # each rank has its own loss scale, and its own estimates in the groups
-            checksum = self.hyperparameters.checksum(None, "", rounds.user_options.groups)
-        else:  # ranks that only follow in join() do not call their scaler
-            scaler = None if gradients.attendance.joining else scaler
-            checksum = self.hyperparameters.checksum(scaler, gradients.places.format)
+        checksum = self._hyperparameter_checksum(step, rounds)
         sample = self._drift.take()
         if step == 0:
             return with_dataset(checksum, self._comm)
-        return checksum if sample is None else CombinedChecksum(checksum, *sample)
+        if sample is None:
+            return checksum
+        return CombinedChecksum(checksum, sample.checksum, sample.report)
+
+    def _hyperparameter_checksum(self, step: int, rounds: Any) -> Checksum:
+        scaler = None
+        if step == 0 or self._sync.may_scale:
+            scaler = self._sync.active_scaler()
+        if rounds.local:  # each rank has its own loss scale, and its own estimates in the groups
+            return self.hyperparameters.checksum(None, "", rounds.user_options.groups)
+        if self._gradients.attendance.joining:  # ranks without batches do not call their scaler
+            scaler = None
+        return self.hyperparameters.checksum(scaler, self._gradients.places.format)

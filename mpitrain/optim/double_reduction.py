@@ -76,7 +76,8 @@ class DoubleReduction:
         self._name = name
         self._ids = set(map(id, params))
         self._gradients = gradients
-        self._rank, self._ranks = rank, set(ranks)
+        self._rank = rank
+        self._ranks = set(ranks)
         self._forwards: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._handles: dict[torch.nn.Module, Any] = {}
         self._accumulates = False  # a forward ran under DDP's no_sync()
@@ -89,13 +90,8 @@ class DoubleReduction:
         for module in (*known, *(model.modules() if model is not None else ())):
             if isinstance(module, DDP) and hasattr(module, "module"):
                 self.watch_wrapper(module, module.module)
-        # Without a process group, no wrapper can exist yet.
-        if (
-            model is not None
-            and not self._handles
-            and dist.is_available()
-            and dist.is_initialized()
-        ):
+        may_be_wrapped = dist.is_available() and dist.is_initialized()  # DDP needs a process group
+        if may_be_wrapped and model is not None and not self._handles:
             self._watch(model, self._before_model)
 
     def close(self) -> None:

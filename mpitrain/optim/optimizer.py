@@ -239,7 +239,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _end_round(self) -> None:
         """Do what all ranks do together after a round. In `join`, also those without batches."""
         parts = self._parts
-        rounds, buffers = parts.strategy.rounds, parts.strategy.buffers
+        rounds = parts.strategy.rounds
+        buffers = parts.strategy.buffers
         if buffers.enabled:
             buffers.update()
         # The control all-reduce compares the checksums, and carries requests to stop or to save.

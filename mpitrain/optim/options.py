@@ -37,21 +37,27 @@ def check_options(
     options.update(resolve_method(options["compressor"], options["synchronizer"]))
     check_choice("algorithm", options["algorithm"], ("auto", "library", *ALGORITHMS["all_reduce"]))
     check_choice("buffers", options["buffers"], ("broadcast", "mean", "local"))
-    size, every = options["bucket_bytes"], options["check_every"]
-    if size != "auto" and (isinstance(size, bool) or not isinstance(size, int) or size <= 0):
-        raise UsageError(
-            f"bucket_bytes={size!r}: a bucket holds at least one parameter; "
-            "leave it out for the tuned value"
-        )
+    _check_bucket_bytes(options["bucket_bytes"])
+    every = options["check_every"]
     if not isinstance(every, int) or every < 0:
         raise UsageError(f"check_every={every!r}: give a number of steps, or 0 for never")
     check_combination(options, optimizer)
-    if options["shard_state"] not in (None, False, options["schedule"] == "dear"):
+    allowed = (None, False, True) if options["schedule"] == "dear" else (None, False)
+    if options["shard_state"] not in allowed:
         raise UsageError(
             f"shard_state={options['shard_state']!r}: True only with schedule='dear', "
             "False to keep the state whole on every rank there; else leave it out"
         )
     return options
+
+
+def _check_bucket_bytes(nbytes: object) -> None:
+    is_positive_int = isinstance(nbytes, int) and not isinstance(nbytes, bool) and nbytes > 0
+    if nbytes != "auto" and not is_positive_int:
+        raise UsageError(
+            f"bucket_bytes={nbytes!r}: a bucket holds at least one parameter; "
+            "leave it out for the tuned value"
+        )
 
 
 def resolve_method(compressor: Any, synchronizer: Any) -> Options:
@@ -98,7 +104,8 @@ def check_no_optimizer_in_backward(params: Mapping[str, torch.Tensor]) -> None:
 
 def check_combination(options: Options, optimizer: torch.optim.Optimizer) -> None:
     """Raise UsageError for options that exclude each other, and name an alternative."""
-    schedule, synchronizer = options["schedule"], options["synchronizer"]
+    schedule = options["schedule"]
+    synchronizer = options["synchronizer"]
     if synchronizer is not None and schedule in DEFERRED:
         raise UsageError(
             f"schedule={schedule!r} with synchronizer={synchronizer!r}: this schedule needs a "
@@ -110,8 +117,9 @@ def check_combination(options: Options, optimizer: torch.optim.Optimizer) -> Non
     momentum = max((group.get("momentum") or 0 for group in optimizer.param_groups), default=0)
     sends_deltas = synchronizer is not None and not traits.sends_gradients
     for codec in compressors.list_compressors(options["compressor"]):
-        takes_deltas = compressors.traits_of(codec).supports_deltas
-        if momentum and compressors.traits_of(codec).momentum:
+        codec_traits = compressors.traits_of(codec)
+        takes_deltas = codec_traits.supports_deltas
+        if momentum and codec_traits.momentum:
             raise UsageError(
                 f"compressor={codec!r} with an optimizer of momentum {momentum}: momentum "
                 "would count twice; give the optimizer momentum=0"

@@ -26,8 +26,10 @@ class SameBatchesCheck:
     """
 
     def __init__(self, params: Sequence[Tensor], comm: Comm) -> None:
-        self._comm, self._steps = comm, 0
-        self._fingerprint = comm.control.fingerprint = comm.control.common_fingerprint = 0
+        self._comm = comm
+        self._steps = 0
+        self._fingerprint = 0  # none, or the warning was given
+        comm.control.fingerprint = comm.control.common_fingerprint = 0
         self._summaries: dict[int, HostCopy] = {}  # norm and sum, by parameter
         on_gpu = any(param.device.type != "cpu" for param in params)
         self._read_step = STEP + 1 if on_gpu else STEP  # so that the host need not wait for them
@@ -46,16 +48,12 @@ class SameBatchesCheck:
 
     def step(self) -> None:
         """Call it after each step. Local."""
-        comm, control = self._comm, self._comm.control
+        comm = self._comm
         self._steps += 1
         if self._steps == self._read_step:
             self.close()
-            pairs = [summary.result().abs().tolist() for summary in self._summaries.values()]
-            norm, total = (sum(pair[column] for pair in pairs) for column in (0, 1))
-            if 0 < norm < torch.inf and not checks.dividing_samplers:
-                text = f"{norm:.4e} {total:.4e}"  # the kernels of a GPU need not be deterministic
-                self._fingerprint = control.fingerprint = crc32(text.encode()) % FINGERPRINTS
-        elif self._fingerprint == control.common_fingerprint != 0 and comm.rank == 0:
+            self._offer_fingerprint()
+        elif self._is_shared_by_all_ranks() and comm.rank == 0:
             self._fingerprint = 0
             warn(
                 f"all {comm.size} ranks computed the same gradients in step {STEP}. Unless that is "
@@ -63,6 +61,23 @@ class SameBatchesCheck:
                 "DistributedSampler, or seed each rank's data differently",
                 ResultWarning,
             )
+
+    def _offer_fingerprint(self) -> None:
+        """Let the next control all-reduce carry a fingerprint, unless the gradients prove nothing.
+
+        Zero or overflowed gradients are equal for any batch. With a sampler that is known to divide
+        the data, the batches differ even if the gradients do not.
+        """
+        summaries = [summary.result().abs().tolist() for summary in self._summaries.values()]
+        norm = sum(norm for norm, _ in summaries)
+        total = sum(total for _, total in summaries)
+        if 0 < norm < torch.inf and not checks.dividing_samplers:
+            text = f"{norm:.4e} {total:.4e}"  # the kernels of a GPU need not be deterministic
+            self._fingerprint = crc32(text.encode()) % FINGERPRINTS
+            self._comm.control.fingerprint = self._fingerprint
+
+    def _is_shared_by_all_ranks(self) -> bool:
+        return self._fingerprint != 0 and self._fingerprint == self._comm.control.common_fingerprint
 
     def close(self) -> None:
         while self._handles:
@@ -77,7 +92,8 @@ class IdleOptimizerCheck:
     """
 
     def __init__(self, params: Sequence[Tensor]) -> None:
-        self._stepping = self._warned = False
+        self._stepping = False
+        self._warned = False
         self._passes = 0
         self._samples: list[HostCopy] = []
         last = [param for param in params if param.requires_grad][-1:]
@@ -85,12 +101,15 @@ class IdleOptimizerCheck:
 
     def restart(self, stepping: bool) -> None:
         """Call it before and after each step. LBFGS runs many passes within one."""
-        self._stepping, self._passes, self._samples = stepping, 0, []
+        self._stepping = stepping
+        self._passes = 0
+        self._samples = []
 
     @never_compile
     def _count(self, param: Tensor) -> None:
         self._passes += 1
-        if self._stepping or self._warned or self._passes == 1 or self._passes.bit_count() != 1:
+        is_due = self._passes > 1 and self._passes.bit_count() == 1  # a power of two
+        if not is_due or self._stepping or self._warned:
             return
         if param.is_cuda and is_capturing():  # the copy's event could not be queried
             return
