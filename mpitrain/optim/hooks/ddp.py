@@ -1,6 +1,7 @@
 """Adds a compressor or a synchronizer to a DistributedDataParallel model; for FSDP2 see `fsdp`.
 
-DDP keeps its own loop, and `ddp_hook` receives its gradient buckets.
+The constructor of `DDPState` has the steps of the registration. DDP keeps its own loop: `ddp_hook`
+receives its gradient buckets, and `registered` follows the optimizer's steps.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.rows import sparse_parameters
 from mpitrain.optim.hooks.ddp_hook import BucketReducer, communication_hook
 from mpitrain.optim.hooks.fsdp import FSDPState
-from mpitrain.optim.hooks.registered import RegisteredMethod, torch_optimizer
-from mpitrain.optim.options import Options, check_no_optimizer_in_backward
+from mpitrain.optim.hooks.registered import Parameters, RegisteredMethod, torch_optimizer
+from mpitrain.optim.options import check_no_optimizer_in_backward
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
 from mpitrain.utils import torch_compat
@@ -93,8 +94,15 @@ def register_compression(
         state = mt.register_compression(ddp_model, "int8")
         ```
     """
-    method = {"compressor": compressor, "synchronizer": "bsp"}
-    return _register(model, replicas, optimizer=optimizer, scaler=scaler, **method)
+    return _create_state(
+        model,
+        optimizer=optimizer,
+        compressor=compressor,
+        synchronizer="bsp",
+        scaler=scaler,
+        replicas=replicas,
+        buffers=None,
+    )
 
 
 @_overloaded
@@ -141,22 +149,25 @@ def register_synchronizer(
         state = mt.register_synchronizer(ddp_model, optimizer, "lean_diloco")
         ```
     """
-    method = {"compressor": compressor, "synchronizer": synchronizer, "buffers": buffers}
-    return _register(model, replicas, optimizer=torch_optimizer(optimizer), scaler=scaler, **method)
+    return _create_state(
+        model,
+        optimizer=torch_optimizer(optimizer),
+        compressor=compressor,
+        synchronizer=synchronizer,
+        scaler=scaler,
+        replicas=replicas,
+        buffers=buffers,
+    )
 
 
-def _register(model: Any, replicas: Any, buffers: Any = None, **arguments: Any) -> Any:
+def _create_state(model: Any, *, replicas: Any, buffers: Any, **arguments: Any) -> Any:
+    """Choose the state for this kind of model. Its constructor registers the method."""
     stages = model if isinstance(model, list | tuple) else [model]
     if any(map(fsdp_modules, stages)):
-        if others := [stage for stage in stages if not fsdp_modules(stage)]:
-            raise UsageError(f"model has the stage {others[0]!r:.60}: apply fully_shard to each")
-        roots = [_unwrap(stage, fsdp_modules(stage)) for stage in stages]
-        model = roots if len(roots) > 1 else roots[0]
-        return FSDPState(model, replicas=replicas, buffers=buffers or "local", **arguments)
-    for name, value in {"replicas": replicas, "buffers": buffers}.items():
-        if value is not None:
-            raise UsageError(f"{name}={value!r:.60} is for FSDP2 models: leave it out")
-    if isinstance(model, torch.nn.Module) and in_job()[1] == 1 and not _ddp_modules(model):
+        sharded = _unwrap_fsdp(stages)
+        return FSDPState(sharded, replicas=replicas, buffers=buffers or "local", **arguments)
+    _refuse_fsdp_options(replicas=replicas, buffers=buffers)
+    if _runs_without_ddp(model):
         return SingleProcessState(model, **arguments)
     return DDPState(model, **arguments)
 
@@ -175,18 +186,52 @@ class DDPState(RegisteredMethod):
     def __init__(
         self, model: Any, optimizer: Any, compressor: Any, synchronizer: Any, scaler: Any
     ) -> None:
+        # Check the model and the arguments on this rank.
         ddp = _unwrap_ddp(model)
-        ignored = ddp.parameters_to_ignore
-        params = {name: p for name, p in ddp.module.named_parameters() if name not in ignored}
+        params = _synchronized_parameters(ddp)
         check_no_optimizer_in_backward(params)
         super().__init__(params, optimizer, compressor, synchronizer, scaler)
+        self._ddp = weakref.ref(ddp)
+        self._adopt_buffer_option(ddp)
+        sparse = sparse_parameters(ddp.module, self._params)
+        self._check_sparse_backend(sparse, ddp.process_group)
+
+        # Set up the method together with the other ranks.
+        self._create_strategy(model=ddp.module, comm=comm_of(ddp.process_group), params=params)
+        self._check_sparse_between_nodes(sparse)
+
+        # Connect it to the training loop.
+        self._reducer = self._hook_buckets(ddp, sparse)
+        self._detach_earlier_states()
+        self._hook_optimizer_steps()
+        self._watch_replicas(ddp.module)
+        self._hook_start_of_backward()
+        self._take_over_buffers(ddp)
+
+    def _adopt_buffer_option(self, ddp: DistributedDataParallel) -> None:
+        """Let the method broadcast buffers if DDP does."""
         self._options["buffers"] = "broadcast" if ddp.broadcast_buffers else "local"
         if self._options["synchronizer"] is not None:
             _check_buffers(ddp)
-        group, sparse = ddp.process_group, sparse_parameters(ddp.module, self._params)
+
+    def _check_sparse_backend(self, sparse: Sequence[int], group: Any) -> None:
+        """Raise UsageError if NCCL would have to all-reduce the gradients of these parameters."""
+        if not sparse:
+            return
+        synchronizer = self._options["synchronizer"]
+        # Local steps reduce no gradients, except in a warm-up.
+        reduces_gradients = synchronizer is None or traits_of(synchronizer).start
+        if group.size() == 1 or not reduces_gradients:
+            return
         for index in sparse:
-            _check_sparse(self._names[index], self._params[index].device, group, self._options)
-        self._create_strategy(ddp.module, comm_of(group), params)
+            if f"{self._params[index].device.type}:nccl" in dist.get_backend_config(group):
+                raise UsageError(
+                    f"parameter {self._names[index]!r} has sparse gradients, which NCCL cannot "
+                    "all-reduce: create its module with sparse=False, or use gloo"
+                )
+
+    def _check_sparse_between_nodes(self, sparse: Sequence[int]) -> None:
+        """Refuse sparse gradients with between="nodes". Only the strategy resolves "auto"."""
         if sparse and self._strategy.between_nodes:
             self._release()
             raise UsageError(
@@ -194,7 +239,10 @@ class DDPState(RegisteredMethod):
                 "by default on several nodes: give the synchronizer between='ranks', or create "
                 f"the module of {self._names[sparse[0]]!r} with sparse=False"
             )
-        reducer = BucketReducer(group, self._params, sparse)
+
+    def _hook_buckets(self, ddp: DistributedDataParallel, sparse: Sequence[int]) -> BucketReducer:
+        """Make DDP pass its buckets to the strategy, and call `_end_backward` after the last."""
+        reducer = BucketReducer(group=ddp.process_group, params=self._params, sparse=sparse)
         try:
             ddp.register_comm_hook(reducer, communication_hook)
         except RuntimeError as error:
@@ -203,17 +251,19 @@ class DDPState(RegisteredMethod):
                 "the model has a communication hook already, and DDP allows one: remove the other, "
                 "or pass compressor= to register_synchronizer to combine two methods"
             ) from error
-        self._ddp = weakref.ref(ddp)
-        reducer.strategy, reducer.finish = self._strategy, self._end_backward
-        self._attach(ddp.module, reducer)
-        takes_local_steps = isinstance(self._strategy.rounds, LocalRounds)
-        if self._strategy.keeps_state or takes_local_steps and scaler is None:
-            self._hook_gradients()
-        if takes_local_steps:
-            self._owns_buffers = ddp.broadcast_buffers
-            ddp.broadcast_buffers = False  # or ranks would wait for each other in every forward
+        reducer.strategy = self._strategy
+        reducer.finish = self._end_backward
+        return reducer
 
-    def _hook_gradients(self) -> None:
+    def _hook_start_of_backward(self) -> None:
+        """Call `_before_gradient` in each backward, if a skipped step matters to the method.
+
+        It does to a compressor with state, and to local steps without a given GradScaler.
+        """
+        takes_local_steps = isinstance(self._strategy.rounds, LocalRounds)
+        may_miss_scaler = takes_local_steps and self._scaler is None
+        if not (self._strategy.keeps_state or may_miss_scaler):
+            return
         reference = weakref.WeakMethod(self._before_gradient)  # nodes are not collected
 
         @torch_compat.never_compile
@@ -224,6 +274,12 @@ class DDPState(RegisteredMethod):
         for param in self._params:
             node = get_gradient_edge(param).node  # DDP keeps it alive
             self._cleanup.callback(node.register_prehook(hook).remove)
+
+    def _take_over_buffers(self, ddp: DistributedDataParallel) -> None:
+        """In local steps, DDP's broadcast would make ranks wait for each other in every forward."""
+        if isinstance(self._strategy.rounds, LocalRounds):
+            self._owns_buffers = ddp.broadcast_buffers
+            ddp.broadcast_buffers = False
 
     def _keeping_pieces(self) -> AbstractContextManager[None]:
         """`Checkpoints` saves and loads within it; see `utils.pieces`."""
@@ -237,7 +293,8 @@ class DDPState(RegisteredMethod):
 
     def _detach(self) -> None:
         super()._detach()
-        if self._owns_buffers and (ddp := self._ddp()) is not None:
+        ddp = self._ddp()
+        if self._owns_buffers and ddp is not None:
             ddp.broadcast_buffers = True
 
 
@@ -248,8 +305,25 @@ class SingleProcessState(RegisteredMethod):
         params = dict(model.named_parameters())
         super().__init__(params, **arguments)
         comm = threaded.Comm(threaded.Rendezvous(1, lazy=False, seconds=threaded.TIMEOUT), rank=0)
-        self._create_strategy(model, comm, params)
-        self._attach(model, BucketReducer(group=None, params=(), sparse=()))  # it gets no buckets
+        self._create_strategy(model=model, comm=comm, params=params)
+        self._reducer = BucketReducer(group=None, params=(), sparse=())  # it gets no buckets
+        self._detach_earlier_states()
+        self._hook_optimizer_steps()
+        self._watch_replicas(model)
+
+
+def _refuse_fsdp_options(**options: Any) -> None:
+    for name, value in options.items():
+        if value is not None:
+            raise UsageError(f"{name}={value!r:.60} is for FSDP2 models: leave it out")
+
+
+def _runs_without_ddp(model: Any) -> bool:
+    """Return whether `model` is a plain module, in a job of a single process."""
+    if not isinstance(model, torch.nn.Module):
+        return False
+    _, job_size = in_job()
+    return job_size == 1 and not _ddp_modules(model)
 
 
 def _ddp_modules(model: Any) -> list[DistributedDataParallel]:
@@ -261,6 +335,15 @@ def _unwrap(model: Any, candidates: list[Any]) -> Any:
     """Return the first submodule of `candidates` with all parameters, or else `model`."""
     inner = (x for x in candidates if len([*x.parameters()]) == len([*model.parameters()]))
     return next(inner, model)
+
+
+def _unwrap_fsdp(stages: Sequence[Any]) -> Any:
+    """Return the outermost FSDP2 module of a single stage, or a list with that of each stage."""
+    for stage in stages:
+        if not fsdp_modules(stage):
+            raise UsageError(f"model has the stage {stage!r:.60}: apply fully_shard to each")
+    roots = [_unwrap(stage, fsdp_modules(stage)) for stage in stages]
+    return roots if len(roots) > 1 else roots[0]
 
 
 def _unwrap_ddp(model: Any) -> DistributedDataParallel:
@@ -280,21 +363,15 @@ def _unwrap_ddp(model: Any) -> DistributedDataParallel:
     return ddp
 
 
+def _synchronized_parameters(ddp: DistributedDataParallel) -> Parameters:
+    ignored = ddp.parameters_to_ignore
+    return {name: param for name, param in ddp.module.named_parameters() if name not in ignored}
+
+
 def _check_buffers(ddp: DistributedDataParallel) -> None:
     ignored = [name for name, _ in ddp.module.named_buffers() if name in ddp.parameters_to_ignore]
     if ignored and ddp.broadcast_buffers:
         raise UsageError(
             f"DDP ignores buffer {ignored[0]!r}, but a synchronizer broadcasts all buffers or "
             "none: turn off DDP's synchronization of buffers"
-        )
-
-
-def _check_sparse(name: str, device: torch.device, group: Any, options: Options) -> None:
-    method = options["synchronizer"]
-    # Local steps reduce no gradients, except in a warm-up.
-    reduces = group.size() > 1 and (method is None or traits_of(method).start)
-    if reduces and f"{device.type}:nccl" in dist.get_backend_config(group):
-        raise UsageError(
-            f"parameter {name!r} has sparse gradients, which NCCL cannot all-reduce: create its "
-            "module with sparse=False, or use gloo"
         )

@@ -1,10 +1,10 @@
 """Adds a compressor or a synchronizer between the replicas of an FSDP2 model.
 
 The ranks that hold the same shard run the method among themselves, on plain parameters that share
-the memory of their shards.
+the memory of their shards. The constructor of `FSDPState` has the steps of the registration.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -32,7 +32,7 @@ from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import OptimizerList, has_known_step, state_holders
 from mpitrain.utils.subclasses import drop_caches, is_wrapper
-from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX, count_hooks
+from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX, Unit, count_hooks
 from mpitrain.utils.user_code import warn
 
 LOG = get_logger(__name__)
@@ -63,51 +63,77 @@ class FSDPState(RegisteredMethod):
         replicas: Any,
         buffers: str = "local",
     ) -> None:
+        # Check the model and the arguments on this rank.
         stages = model if isinstance(model, list) else []
-        model = torch.nn.ModuleList(model) if isinstance(model, list) else model
-        reshard(model)
-        self._model = model
-        self._dtensors = _named_dtensors(model, is_list=bool(stages))
+        self._model = torch.nn.ModuleList(model) if isinstance(model, list) else model
+        reshard(self._model)
+        self._dtensors = _named_dtensors(self._model, is_list=bool(stages))
         _check_parameters(self._dtensors)
         super().__init__(self._dtensors, optimizer, compressor, synchronizer, scaler)
-        self._options["buffers"] = check_choice("buffers", buffers, ("local", "mean", "broadcast"))
-        self._owns_buffers = buffers != "local"
+        self._set_buffer_option(buffers)
         _check_supported(self._options["compressor"], self._options["synchronizer"])
-        units = checked_units(fsdp_modules(model))
-        _check_managed(self._dtensors, {id(param) for unit in units for param in unit.params})
-        group = replica_group(units, replicas)
-        if replicas is None and group.size() > 1 and self._options["synchronizer"] is not None:
-            _check_local_step(self._optimizer)
-        self._shard_comm = ShardComm(units)
-        self._place = [self._shard_comm.rank, self._shard_comm.size]
-        first = self._shard_comm.broadcast_object(dist.get_global_rank(group, 0))
-        self._origin = [dist.get_world_size(), first]
+
+        # Find the ranks with the same shard, and those with the other shards of this replica.
+        units = checked_units(fsdp_modules(self._model))
+        _check_managed(self._dtensors, units)
+        group = self._find_replicas(units, replicas)
+        self._find_other_shards(units, group)
         self._compare_options(self._shard_comm)
-        self._shards = {
-            name: torch.nn.Parameter(shard_of(param).detach(), param.requires_grad)
-            for name, param in self._dtensors.items()
-        }
-        # Our backend's own channels advance by polling, so that backward never waits for the link.
-        comm = group.rank_set.comm if hasattr(group, "rank_set") else comm_of(group)
-        trained = dict(zip(self._names, self._params, strict=True))
-        check_copies(trained, self._options["compressor"], comm, self._shard_comm)
-        meter = Meter(comm.size, comm.nodes, comm.rank)
-        self._equalize_replicas(metered(comm, meter))
-        self._create_strategy(
-            model, comm, self._shards, self._dtensors, meter, sum_over_shards=self._shard_comm.sum
-        )
-        self._strategy.checks.warns &= self._shard_comm.rank == 0
-        reducer = ShardReducer(
+
+        # Set up the method on this rank's shards, together with the other replicas.
+        self._shards = _plain_shards(self._dtensors)
+        self._create_shard_strategy(_comm_of_replicas(group))
+
+        # Connect it to the training loop.
+        self._reducer = ShardReducer(
             units=units,
-            roots={x: root for root in reversed(fsdp_modules(model)) for x in fsdp_modules(root)},
+            roots=_outermost_modules(self._model),
             params=self._params,
             strategy=self._strategy,
             begin=self._before_gradient,
             finish=self._end_backward,
         )
-        self._attach(model, reducer)
-        for stage in stages[:1]:  # the list itself is never called
-            self._strategy.watch_model(stage, "state")
+        self._detach_earlier_states()
+        self._hook_optimizer_steps()
+        self._watch_replicas(self._model)
+        if stages:  # the list itself is never called
+            self._strategy.watch_model(stages[0], "state")
+
+    def _set_buffer_option(self, buffers: str) -> None:
+        self._options["buffers"] = check_choice("buffers", buffers, ("local", "mean", "broadcast"))
+        self._owns_buffers = buffers != "local"
+
+    def _find_replicas(self, units: Sequence[Unit], replicas: Any) -> Any:
+        """Return the process group of the ranks with the same shard, one of each replica."""
+        group = replica_group(units, replicas)
+        mesh_spans_replicas = replicas is None and group.size() > 1
+        if mesh_spans_replicas and self._options["synchronizer"] is not None:
+            _check_local_step(self._optimizer)
+        return group
+
+    def _find_other_shards(self, units: Sequence[Unit], group: Any) -> None:
+        """Connect the ranks of this replica, and note this rank's place for saves. Collective."""
+        self._shard_comm = ShardComm(units)
+        self._place = [self._shard_comm.rank, self._shard_comm.size]
+        first_rank = self._shard_comm.broadcast_object(dist.get_global_rank(group, 0))
+        self._origin = [dist.get_world_size(), first_rank]
+
+    def _create_shard_strategy(self, comm: Any) -> None:
+        """Give the replicas in `comm` equal shards, and set up the method on them. Collective."""
+        trained = dict(zip(self._names, self._params, strict=True))
+        check_copies(trained, self._options["compressor"], comm, self._shard_comm)
+        meter = Meter(comm.size, comm.nodes, comm.rank)
+        self._equalize_replicas(metered(comm, meter))
+        self._create_strategy(
+            model=self._model,
+            comm=comm,
+            params=self._shards,
+            dtensors=self._dtensors,
+            meter=meter,
+            sum_over_shards=self._shard_comm.sum,
+        )
+        if self._shard_comm.rank != 0:  # one rank of the replica warns for all
+            self._strategy.checks.warns = False
 
     def _equalize_replicas(self, comm: Any) -> None:
         """Start from the weights of the first replica, as DDP does."""
@@ -222,6 +248,25 @@ def _named_dtensors(model: torch.nn.Module, is_list: bool) -> Parameters:
     return in_stage if is_list and len(in_stage) == len(params) else params
 
 
+def _plain_shards(dtensors: Parameters) -> Parameters:
+    """Return plain parameters that share the memory of this rank's shards."""
+    return {
+        name: torch.nn.Parameter(shard_of(param).detach(), param.requires_grad)
+        for name, param in dtensors.items()
+    }
+
+
+def _comm_of_replicas(group: Any) -> Any:
+    """Our backend's own channels advance by polling, so that backward never waits for the link."""
+    return group.rank_set.comm if hasattr(group, "rank_set") else comm_of(group)
+
+
+def _outermost_modules(model: torch.nn.Module) -> dict[Any, Any]:
+    """Map each FSDP2 module to the outermost one around it, which may be the module itself."""
+    inner_first = reversed(fsdp_modules(model))
+    return {module: outer for outer in inner_first for module in fsdp_modules(outer)}
+
+
 def _check_parameters(params: dict[str, Any]) -> None:
     if not any(param.requires_grad for param in params.values()):
         raise UsageError("FSDP2 shards no trainable parameter: unfreeze first, or add no method")
@@ -235,7 +280,8 @@ def _check_parameters(params: dict[str, Any]) -> None:
             )
 
 
-def _check_managed(params: Parameters, managed: set[int]) -> None:
+def _check_managed(params: Parameters, units: Sequence[Unit]) -> None:
+    managed = {id(param) for unit in units for param in unit.params}
     if names := [name for name, param in params.items() if id(param) not in managed]:
         raise UsageError(
             f"parameter {names[0]!r} is a DTensor of no fully_shard module in this model: pass the "

@@ -27,7 +27,12 @@ from mpitrain.optim.hooks.discarded_gradients import DiscardedGradients, all_cle
 from mpitrain.optim.method.dcp_state import Stateful, pack
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.optim.optimizer import DistributedOptimizer
-from mpitrain.optim.options import check_combination, resolve_method, warn_about_combination
+from mpitrain.optim.options import (
+    Options,
+    check_combination,
+    resolve_method,
+    warn_about_combination,
+)
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
@@ -55,11 +60,12 @@ class Reducer(Protocol):
 class RegisteredMethod:
     """The base of the states that `register_compression` and `register_synchronizer` return.
 
-    Its constructor only checks the arguments. A subclass then calls `_create_strategy` and
-    `_attach`, and later `_before_gradient` and `_end_backward` in each backward.
+    Its constructor only checks the arguments. That of a subclass goes on to register the method,
+    and installs hooks that call `_before_gradient` and `_end_backward` in each backward.
     """
 
     collective_state = True  # `Checkpoints` saves `full_state_dict()` once, not a state per rank
+    _reducer: Reducer  # a subclass creates it
     _place: Sequence[int] = ()  # under FSDP2, the number of this rank's shard, and their count
     _origin: Sequence[int] = ()  # see `fsdp_checkpoint.own_stages`
 
@@ -67,35 +73,43 @@ class RegisteredMethod:
         self, params: Parameters, optimizer: Any, compressor: Any, synchronizer: Any, scaler: Any
     ) -> None:
         trained = {name: param for name, param in params.items() if param.requires_grad}
-        self._names, self._params = list(trained), list(trained.values())
+        self._names = list(trained)
+        self._params = list(trained.values())
+        self._scaler = scaler
         self._optimizer: Any = None if optimizer is None else torch_optimizer(optimizer)
-        self._options = options = resolve_method(compressor, synchronizer)
-        options.update(schedule="wait_free", algorithm="auto", buffers="local")
-        if traits_of(options["synchronizer"]).replaces_step:
-            raise _replaces_step(options["synchronizer"])
-        if scaler is not None and not isinstance(scaler, torch.amp.GradScaler):
-            raise UsageError(f"scaler={scaler!r:.60}: pass a torch.amp.GradScaler, or leave it out")
-        groups: Any = self._optimizer or SimpleNamespace(param_groups=[])
-        self._given_optimizer = groups
-        check_combination(options, groups)
-        compressors.assign_compressors(options["compressor"], self._params, self._names)
-        if options["synchronizer"] is not None:
-            _check_optimizer(groups, trained)
-        elif isinstance(groups, OptimizerList):
+        self._given_optimizer: Any = self._optimizer or SimpleNamespace(param_groups=[])
+        self._options = resolve_method(compressor, synchronizer)
+        self._options.update(schedule="wait_free", algorithm="auto", buffers="local")
+        self._check_arguments(trained)
+        if self._options["synchronizer"] is None and isinstance(self._optimizer, OptimizerList):
             self._optimizer = None  # `DiscardedGradients` follows each parameter's optimizer
         self._stepped: Counter[int] = Counter()  # by id, until all optimizers have stepped
         self._unmatched: Counter[int] = Counter()  # the same, but a save does not reset it
         self._frozen: dict[int, bool] = {}  # by id, in the last step of its own optimizer
         self._overflowed = False  # the last backward, so that a GradScaler skips the step
-        self._scaler = scaler
         self._unchecked: list[torch.Tensor] = []  # of the last backward; see `_check_skipped`
         self._checks_skipped = scaler is None
         self._early_checks = EARLY_CHECKS if scaler is None else 0  # that remain
         self._sample: Sample | None = None  # from the end of the last round of local steps
         self._stepping = self._warned = self._awaits_step = self._owns_buffers = False
 
+    # -- the registration ------------------------------------------------------------------------
+
+    def _check_arguments(self, trained: Parameters) -> None:
+        synchronizer = self._options["synchronizer"]
+        scaler = self._scaler
+        if traits_of(synchronizer).replaces_step:
+            raise _replaces_step(synchronizer)
+        if scaler is not None and not isinstance(scaler, torch.amp.GradScaler):
+            raise UsageError(f"scaler={scaler!r:.60}: pass a torch.amp.GradScaler, or leave it out")
+        check_combination(self._options, self._given_optimizer)
+        compressors.assign_compressors(self._options["compressor"], self._params, self._names)
+        if synchronizer is not None:
+            _check_optimizer(self._given_optimizer, trained)
+
     def _create_strategy(
         self,
+        *,
         model: torch.nn.Module,
         comm: Any,
         params: Parameters,
@@ -104,65 +118,73 @@ class RegisteredMethod:
         sum_over_shards: Callable[[torch.Tensor], object] = lambda values: None,
     ) -> None:
         """Set up the method on `params`, which all ranks of `comm` hold. Collective."""
-        self.comm, options, optimizer = comm, self._options, self._optimizer
-        method, traits = options["synchronizer"], traits_of(options["synchronizer"])
-        traits.check(comm.size, options["compressor"])
-        if getattr(comm, "single_queue", False) and not traits.same_order:
-            raise UsageError(
-                f"synchronizer={method!r} communicates in a different order on each rank, which "
-                "this process group cannot: leave out waits, or use mpitrain's backend"
-            )
-        warn_about_combination(options, optimizer, comm)
+        self.comm = comm
+        _check_communicator(comm, self._options)
+        warn_about_combination(self._options, self._optimizer, comm)
         self._compare_options(comm)
-        self._cleanup = cleanup = ExitStack()  # no callback may refer to this object
-        self._release = weakref.finalize(self, cleanup.close)
+
+        self._cleanup = ExitStack()  # no callback may refer to this object
+        self._release = weakref.finalize(self, self._cleanup.close)
         self._release.atexit = False
-        weak_optimizer: Any = optimizer and weakref.proxy(optimizer)  # `cleanup` refers to `sync`
+        # `_cleanup` refers to `sync`, and the optimizer's hooks refer to this object.
+        weak_optimizer: Any = None if self._optimizer is None else weakref.proxy(self._optimizer)
         self._strategy = strategy = Strategy(
             comm=comm,
             model=model,
-            optimizer=optimizer,
+            optimizer=self._optimizer,
             params=[params[name] for name in self._names],
             names=self._names,
-            options=options,
+            options=self._options,
             sync=SchedulerSync(weak_optimizer, self._scaler),
             set_hooks=lambda on: None,
-            cleanup=cleanup,
+            cleanup=self._cleanup,
             others=params,
             dtensors=dtensors,
             meter=meter,
             sum_over_shards=sum_over_shards,
         )
-        cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
-        replaces_step = isinstance(strategy.rounds, LocalRounds) and strategy.rounds.replaces_step
-        if replaces_step and traits.replaces_step is None:
-            self._release()
-            raise _replaces_step(method)
+        self._cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
+        self._check_rounds_keep_step()
 
     def _compare_options(self, comm: Any) -> None:
         given = {"scaler": self._scaler is not None, "optimizer": self._optimizer is not None}
         facts = {**self._options, **given}
         replicas.compare([(name, repr(value)) for name, value in facts.items()], comm)
 
-    def _attach(self, model: torch.nn.Module, reducer: Reducer) -> None:
+    def _check_rounds_keep_step(self) -> None:
+        """Refuse a synchronizer that replaces `optimizer.step()` but has not declared it."""
+        synchronizer = self._options["synchronizer"]
+        rounds = self._strategy.rounds
+        replaces_step = isinstance(rounds, LocalRounds) and rounds.replaces_step
+        if replaces_step and traits_of(synchronizer).replaces_step is None:
+            self._release()
+            raise _replaces_step(synchronizer)
+
+    def _detach_earlier_states(self) -> None:
+        """Close the states of an earlier DDP wrapper, as when a framework trains twice. Local."""
+        own_ids = set(map(id, self._params))
         for other in list(_states):
-            if set(map(id, other._params)) & set(map(id, self._params)):
-                other._detach()  # of an earlier DDP wrapper, as when a framework trains twice
-        self._reducer, strategy, handles = reducer, self._strategy, []
+            if not own_ids.isdisjoint(map(id, other._params)):
+                other._detach()
+
+    def _hook_optimizer_steps(self) -> None:
+        """Follow the steps of our own optimizers, or without any those of all in the process."""
         self._discarded: DiscardedGradients | None = None
-        if self._optimizer is not None:
-            _states.add(self)
-            for member in members_of(self._optimizer):
-                handles.append(member.register_step_pre_hook(self._before_step))
-                handles.append(member.register_step_post_hook(self._after_step))
-        else:
+        if self._optimizer is None:
             _without_optimizer().add(self)
-            if strategy.keeps_state and isinstance(strategy.transport, CompressedTransport):
-                self._discarded = DiscardedGradients(self._params, strategy.transport.residuals)
-        strategy.drift.add_outside(self._given_optimizer, model)
-        strategy.watch_model(model, "state")
-        for handle in handles:
-            self._cleanup.callback(handle.remove)
+            transport = self._strategy.transport
+            if self._strategy.keeps_state and isinstance(transport, CompressedTransport):
+                self._discarded = DiscardedGradients(self._params, transport.residuals)
+            return
+        _states.add(self)
+        for member in members_of(self._optimizer):
+            self._cleanup.callback(member.register_step_pre_hook(self._before_step).remove)
+            self._cleanup.callback(member.register_step_post_hook(self._after_step).remove)
+
+    def _watch_replicas(self, model: torch.nn.Module) -> None:
+        """Warn if parameters outside `model` drift, and of an evaluation or exit within a round."""
+        self._strategy.drift.add_outside(self._given_optimizer, model)
+        self._strategy.watch_model(model, "state")
 
     # -- a training step -------------------------------------------------------------------------
 
@@ -570,6 +592,18 @@ def _replaces_step(method: object) -> UsageError:
         "mt.DistributedOptimizer, or choose 'lean_diloco', 'local_sgd', 'diloco', "
         "'sparse_loco', 'cocod', 'easgd' or 'gossip'"
     )
+
+
+def _check_communicator(comm: Any, options: Options) -> None:
+    """Raise UsageError unless the synchronizer can run on the ranks of `comm`."""
+    synchronizer = options["synchronizer"]
+    traits = traits_of(synchronizer)
+    traits.check(comm.size, options["compressor"])
+    if getattr(comm, "single_queue", False) and not traits.same_order:
+        raise UsageError(
+            f"synchronizer={synchronizer!r} communicates in a different order on each rank, which "
+            "this process group cannot: leave out waits, or use mpitrain's backend"
+        )
 
 
 def _check_optimizer(optimizer: Optimizer, named: Parameters) -> None:
