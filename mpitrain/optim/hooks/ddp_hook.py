@@ -15,6 +15,7 @@ of a backward waits for all buckets and completes all futures, so that errors re
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -56,6 +57,28 @@ class InFlight(NamedTuple):
     targets: list[Tensor]  # the gradients in DDP's buckets
 
 
+class _Reduction(Enum):
+    """Where a backward averages its dense gradients."""
+
+    NOWHERE = auto()
+    IN_DDP_BUCKETS = auto()
+    IN_OWN_BUCKETS = auto()
+
+
+def _choose_reduction(strategy: Strategy) -> _Reduction:
+    """Local steps average no gradients, or with between="nodes" those of a node's ranks."""
+    size = strategy.gradient_comm.size
+    if size == 1:
+        return _Reduction.NOWHERE
+    if not strategy.rounds.local:
+        return _Reduction.IN_OWN_BUCKETS
+    if not strategy.between_nodes:
+        return _Reduction.NOWHERE
+    if size == 2:  # their sum has only one order
+        return _Reduction.IN_DDP_BUCKETS
+    return _Reduction.IN_OWN_BUCKETS
+
+
 class BucketReducer:
     """Averages the gradients of `params`, except in local steps.
 
@@ -68,56 +91,63 @@ class BucketReducer:
         self.finish: Callable[[list[Tensor]], None] = lambda buffers: None
         self.accumulating = False  # whether an earlier backward of this step has been reduced
         self.streams = SharedStreams()  # on which DDP calls the hook
-        self._group, self._params = group, params
-        self._order = sorted(set(range(len(params))) - set(sparse), reverse=True)
+        self._group = group
+        self._params = params
+
+        # The first backward checks that DDP reduces exactly these parameters.
         self._ids = set(map(id, params))
-        self._unseen, self._checked = set(self._ids), False  # for the first backward
+        self._unseen = set(self._ids)
+        self._checked = False
+
+        # Our own buckets, which exist only while backward passes use them.
+        self._order = sorted(set(range(len(params))) - set(sparse), reverse=True)
         self._arena: Arena | None = None
-        self._in_place = False  # whether this backward reduces DDP's buckets themselves
         self._slots: dict[int, Slot] = {}  # by id of the parameter
         self._lengths: dict[Bucket, list[int]] = {}  # see `_lengths_of`
         self._kept: dict[Bucket, Memory] = {}  # empty without a compressor
+
+        # The current backward.
+        self._reduction = _Reduction.NOWHERE
         self._futures: list[tuple[Future[Tensor], Tensor]] = []
         self._ready: dict[Slot, Tensor] = {}  # in DDP's buckets, until our bucket is full
         self._in_flight: deque[InFlight] = deque()
+
+        # The comparison of the replicas' weights.
         self._sample: Sample | None = None  # whose checksum this backward sends
         self._flags: Tensor | None = None  # which carry it
         self._unread: tuple[Sample, HostCopy] | None = None  # with the mean of its flags
 
     def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
-        strategy, buffer = self.strategy, bucket.buffer()
+        """Start to average one of DDP's buckets. After the last one, wait for all of them."""
+        strategy = self.strategy
         if strategy is None:
-            return _all_reduce(buffer, self._group)
+            return _all_reduce(bucket.buffer(), self._group)
         if not self._checked:
             self._check_parameters(bucket)
         if bucket.index() == 0:
             self._begin(strategy)
-        # With `devices`, the stream that waits for the future waits for the one that completed it.
-        future: Future[Tensor] = Future(devices=[*self.streams.by_device])
-        if buffer.is_sparse and self._arena is not None:
-            future = _all_reduce(buffer, self._group)
-        else:
-            self._futures.append((future, buffer))
-            if self._arena is not None:
-                self._add(strategy, bucket)
-            elif self._in_place:
-                work = strategy.channel.all_reduce(buffer, "mean", what=f"bucket {bucket.index()}")
-                self._in_flight.append(InFlight(work, Memory(buffer, buffer, []), []))
+        future = self._start_average(strategy, bucket)
         if bucket.is_last():
             self._end(strategy)
         return future
 
     def release(self) -> None:
-        self.strategy, self.finish = None, lambda buffers: None
+        self.strategy = None
+        self.finish = lambda buffers: None
         self._drop_buckets()
 
     def _drop_buckets(self) -> None:
-        self._arena, self._slots, self._lengths, self._kept = None, {}, {}, {}
+        self._arena = None
+        self._slots = {}
+        self._lengths = {}
+        self._kept = {}
 
     def _check_parameters(self, bucket: dist.GradBucket) -> None:
         ids = set(map(id, bucket.parameters()))
         self._unseen -= ids
-        if ids - self._ids or self._unseen and bucket.is_last():
+        has_unknown = not ids <= self._ids
+        has_missed = bucket.is_last() and bool(self._unseen)
+        if has_unknown or has_missed:
             raise UsageError(
                 "parameters were frozen or unfrozen between creating the DDP model and registering "
                 "the method: register it right after creating the model"
@@ -136,11 +166,12 @@ class BucketReducer:
         return arena
 
     def _begin(self, strategy: Strategy) -> None:
-        self._futures, self._ready, self._in_flight = [], {}, deque()
+        self._futures = []
+        self._ready = {}
+        self._in_flight = deque()
         self._sample = None
-        is_local, size = strategy.rounds.local, strategy.gradient_comm.size
-        self._in_place = is_local and strategy.between_nodes and size == 2
-        if is_local and not strategy.between_nodes or size == 1 or self._in_place:
+        self._reduction = _choose_reduction(strategy)
+        if self._reduction is not _Reduction.IN_OWN_BUCKETS:
             self._drop_buckets()
             return
         if self._arena is None:
@@ -150,6 +181,22 @@ class BucketReducer:
         strategy.transport.begin(self._arena, self.accumulating)
         if not strategy.rounds.local:
             self._sample = strategy.drift.take()
+
+    def _start_average(self, strategy: Strategy, bucket: dist.GradBucket) -> Future[Tensor]:
+        """Return the future for DDP. `_end` completes it, except that of a sparse all-reduce."""
+        buffer = bucket.buffer()
+        if buffer.is_sparse and self._reduction is _Reduction.IN_OWN_BUCKETS:
+            return _all_reduce(buffer, self._group)
+        # With `devices`, the stream that waits for the future waits for the one that completed it.
+        future: Future[Tensor] = Future(devices=[*self.streams.by_device])
+        self._futures.append((future, buffer))
+        if self._reduction is _Reduction.IN_OWN_BUCKETS:
+            self._add(strategy, bucket)
+        elif self._reduction is _Reduction.IN_DDP_BUCKETS:
+            work = strategy.channel.all_reduce(buffer, "mean", what=f"bucket {bucket.index()}")
+            memory = Memory(allocation=buffer, values=buffer, gradients=[])
+            self._in_flight.append(InFlight(work, memory, targets=[]))
+        return future
 
     def _add(self, strategy: Strategy, ddp_bucket: dist.GradBucket) -> None:
         """Note the gradients of one of DDP's buckets, and launch those of ours that they fill."""

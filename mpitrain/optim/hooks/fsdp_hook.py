@@ -18,11 +18,12 @@ import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from itertools import compress, takewhile
-from typing import Any
+from itertools import chain, compress
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Bucket, Slot, cut, kinds_of
@@ -37,6 +38,41 @@ from mpitrain.utils.torch_compat import Unit
 
 BUCKET_BYTES = 4 << 20  # a unit's buckets are launched together, so that their phases overlap
 SMALL_BYTES = 64 << 10  # smaller shards of all units share their buckets
+
+
+class _LaunchPlan:
+    """The buckets to launch while backward runs, in an order that is the same on all replicas.
+
+    They are those that both of the last two passes needed, in the order of the last. If two kinds
+    of pass alternate, as when the loss has a backward of its own, they are those of the other kind.
+    """
+
+    def __init__(self, buckets: list[Bucket]) -> None:
+        usual_order = reversed(buckets)  # until one has been seen
+        self.buckets = [x for x in usual_order if x.slots[0].view.nbytes >= SMALL_BYTES]
+        self._last_pass = buckets
+        self._pass_before_last: list[Bucket] = []
+
+    def add_pass(self, needed: list[Bucket]) -> None:
+        """Plan the next pass, after one in which the buckets `needed` became full in this order."""
+        in_last_pass = set(self._last_pass)
+        alternates = set(needed) == set(self._pass_before_last) and set(needed) != in_last_pass
+        if alternates:
+            self.buckets = self._last_pass
+        else:
+            self.buckets = [bucket for bucket in needed if bucket in in_last_pass]
+        self._pass_before_last = self._last_pass
+        self._last_pass = needed
+
+
+class _PassFlags(NamedTuple):
+    """What the replicas all-reduce at the end of backward. The first three are by slot."""
+
+    used: list[int]  # it has a local gradient
+    late: list[int]  # a gradient came when its bucket was full
+    earlier: list[int]  # `param.grad` holds that of an earlier pass
+    order: list[int]  # by bucket: when it became full
+    checksums: list[int]  # that of the weights and its negative, whose maxima cancel if all agree
 
 
 class ShardReducer:
@@ -57,34 +93,48 @@ class ShardReducer:
         finish: Callable[[list[Tensor]], None],
     ) -> None:
         self.accumulating = False  # whether an earlier backward of this step has been reduced
-        self._units, self._params, self._strategy = units, params, strategy
-        self._on_begin, self._finish = begin, finish
+        self._units = units
+        self._params = params
+        self._strategy = strategy
+        self._on_begin = begin
+        self._finish = finish
+
+        # The buckets.
         self._layout = _layout_of(units, params, strategy)
+        self._plan = _LaunchPlan(self._layout.buckets)
+        self._slots = {id(params[slot.index]): slot for slot in self._layout.slots}
+        self._unit_of = {id(param): unit for unit in units for param in unit.params}
+
+        # The current backward.
+        self._in_backward = False
         self._held: dict[Slot, Tensor] = {}  # local gradients that have not been launched
         self._late: dict[Slot, Tensor] = {}  # those that came when their bucket was full
         self._used: set[Slot] = set()  # with a local gradient since the last reduction
-        self._full: dict[Bucket, int] = {}  # numbered from 1, in the order of this backward
-        backwards = reversed(self._layout.buckets)  # the usual order, until one has been seen
-        self._plan = [bucket for bucket in backwards if bucket.slots[0].view.nbytes >= SMALL_BYTES]
-        self._passes: Any = [], self._layout.buckets  # the buckets of the last two, in order
-        self._in_flight: dict[Bucket, tuple[Work, dict[Slot, Tensor]]] = {}
         self._missing: dict[Bucket, set[Slot]] = {}  # of the buckets that are due in this backward
-        self._in_backward = False
+        self._full: dict[Bucket, int] = {}  # numbered from 1, in the order of this backward
+        self._in_flight: dict[Bucket, tuple[Work, dict[Slot, Tensor]]] = {}
+
+        # The stages of a pipeline.
         self._stage_of = {id(x): roots[unit.modules[0]] for unit in units for x in unit.params}
         self._running: set[Any] = set()  # stages between a forward and their reduction
         self._waiting: dict[Any, list[Tensor]] = {}  # by stage: its reduced parameters
+
         # In FSDP2's stream, a wait for the link would hold up the next reduce-scatter.
         self._stream = torch.cuda.Stream(params[0].device) if params[0].is_cuda else None
         self._writers = SharedStreams()  # FSDP2's, which may differ between units
-        self._slots = {id(params[slot.index]): slot for slot in self._layout.slots}
-        self._unit_of = {id(param): unit for unit in units for param in unit.params}
+
+        self._handles = self._replace_all_reduce()
+
+    def _replace_all_reduce(self) -> list[RemovableHandle]:
+        """Stop FSDP2's all-reduce between the replicas, and return the hooks that replace it."""
         reducer = weakref.proxy(self)  # the collector does not see these hooks; the modules own us
-        hook = partial(ShardReducer._after_reduce_scatter, reducer)
-        self._handles = [param.register_post_accumulate_grad_hook(hook) for param in params]
-        for unit in units:
+        on_gradient = partial(ShardReducer._after_reduce_scatter, reducer)
+        handles = [param.register_post_accumulate_grad_hook(on_gradient) for param in self._params]
+        for unit in self._units:
             unit.stop_all_reduce()
-            hook = partial(self._after_forward, unit)
-            self._handles += [module.register_forward_hook(hook) for module in unit.modules]
+            on_forward = partial(self._after_forward, unit)
+            handles += [module.register_forward_hook(on_forward) for module in unit.modules]
+        return handles
 
     def release(self) -> None:
         while self._handles:
@@ -153,32 +203,57 @@ class ShardReducer:
             self._end()
 
     def _take(self, param: Tensor) -> None:
+        """Take the gradient shard of `param`, and launch the buckets that are then due.
+
+        In local steps, and with a single replica, it stays in `param.grad`. After
+        `set_requires_all_reduce(False)` it is held, but does not fill its bucket.
+        """
         self._begin()
-        unit, slot = self._unit_of[id(param)], self._slots[id(param)]
         strategy = self._strategy
-        gradient = shard_of(param.grad)
+        unit = self._unit_of[id(param)]
+        slot = self._slots[id(param)]
         bucket = slot.bucket
+        gradient = shard_of(param.grad)
+        self._follow_writer(gradient, unit)
+        strategy.carryover.add_to_shard(slot.index, gradient)
+        is_due = unit.requires_all_reduce
+        if is_due:
+            self._missing.setdefault(bucket, set(bucket.slots)).discard(slot)
+        if strategy.rounds.local or strategy.gradient_comm.size == 1:
+            return
+
+        param.grad = None
+        if gradient.nbytes < SMALL_BYTES:  # a view would keep the gradients of its whole unit alive
+            gradient = gradient.clone()
+        self._hold(slot, gradient)
+        if is_due and not self._missing[bucket]:
+            self._full.setdefault(bucket, len(self._full) + 1)
+            self._launch_full_buckets()
+
+    def _follow_writer(self, gradient: Tensor, unit: Unit) -> None:
+        """Make sure that no message reads `gradient` before FSDP2's stream has written it."""
         if not gradient.is_cpu:
             self._writers.add(gradient.device)
         elif unit.mesh.device_type != "cpu":  # before torch 2.13, the offload is still in flight
             torch.accelerator.current_stream().synchronize()
-        strategy.carryover.add_to_shard(slot.index, gradient)
-        if unit.requires_all_reduce:
-            self._missing.setdefault(bucket, set(bucket.slots)).discard(slot)
-        if strategy.rounds.local or strategy.gradient_comm.size == 1:
-            return
-        param.grad = None
-        if gradient.nbytes < SMALL_BYTES:  # a view would keep the gradients of its whole unit alive
-            gradient = gradient.clone()
+
+    def _hold(self, slot: Slot, gradient: Tensor) -> None:
+        """Keep a gradient for its bucket, or for a second reduction if that is already full."""
         if self._stream is not None:
             gradient.record_stream(self._stream)
-        held = self._late if bucket in self._full else self._held
-        held[slot] = held[slot].add_(gradient) if slot in held else gradient
+        held = self._late if slot.bucket in self._full else self._held
+        if slot in held:
+            held[slot].add_(gradient)
+        else:
+            held[slot] = gradient
         self._used.add(slot)
-        if unit.requires_all_reduce and not self._missing[bucket]:
-            self._full.setdefault(bucket, len(self._full) + 1)
-            for planned in takewhile(self._full.get, self._plan[len(self._in_flight) :]):
-                self._launch(planned)
+
+    def _launch_full_buckets(self) -> None:
+        """Follow the plan up to the first bucket that is not full."""
+        for bucket in self._plan.buckets[len(self._in_flight) :]:
+            if bucket not in self._full:
+                return
+            self._launch(bucket)
 
     def _launch(self, bucket: Bucket) -> None:
         strategy, (dtype, device, compressor, *_) = self._strategy, bucket.kind
@@ -230,7 +305,7 @@ class ShardReducer:
             return
         self._writers.wait()  # FSDP2 does not after set_is_last_backward(False)
         if self._used:
-            for bucket in self._plan[len(self._in_flight) :]:
+            for bucket in self._plan.buckets[len(self._in_flight) :]:
                 self._launch(bucket)
             used, again = self._agree()
             self._reduce(used, again)
@@ -245,31 +320,39 @@ class ShardReducer:
 
     def _agree(self) -> tuple[set[Slot], set[Slot]]:
         """Return the slots that any replica has used, and those to reduce twice. Collective."""
-        slots, buckets = self._layout.slots, self._layout.buckets
         sample = self._strategy.drift.take()
-        rows: list[list[int]] = [
-            [slot in self._used for slot in slots],
-            [slot in self._late for slot in slots],
-            [not all_cleared([self._params[slot.index]]) for slot in slots],  # of an earlier pass
-            [self._full.get(bucket, len(buckets)) for bucket in buckets],
-            [sample.checksum % 2**31, -(sample.checksum % 2**31)] if sample else [0, 0],
-        ]
-        flags = torch.tensor(sum(rows, []), dtype=torch.int32, device="cpu")
-        work = self._strategy.flags_channel.all_reduce(flags, op="max", what="used parameters")
+        flags = self._max_over_replicas(self._own_flags(sample.checksum if sample else 0))
+        if sample is not None and sum(flags.checksums) != 0:
+            sample.report()
+        used = set(compress(self._layout.slots, flags.used))
+        late = set(compress(self._layout.slots, flags.late))
+        earlier = set(compress(self._layout.slots, flags.earlier))
+        needed = {slot.bucket for slot in used}
+        self._plan.add_pass(sorted(needed, key=lambda x: (flags.order[x.index], x.index)))
+        return used, late | (used & earlier)
+
+    def _own_flags(self, checksum: int) -> _PassFlags:
+        slots = self._layout.slots
+        buckets = self._layout.buckets
+        checksum %= 2**31  # the flags are int32
+        return _PassFlags(
+            used=[slot in self._used for slot in slots],
+            late=[slot in self._late for slot in slots],
+            earlier=[not all_cleared([self._params[slot.index]]) for slot in slots],
+            order=[self._full.get(bucket, len(buckets)) for bucket in buckets],
+            checksums=[checksum, -checksum],
+        )
+
+    def _max_over_replicas(self, own: _PassFlags) -> _PassFlags:
+        """All-reduce the flags in one message, and wait for the buckets in flight. Collective."""
+        flat = torch.tensor(list(chain.from_iterable(own)), dtype=torch.int32, device="cpu")
+        work = self._strategy.flags_channel.all_reduce(flat, op="max", what="used parameters")
         with self._own_stream():  # first, because only their waits launch their later phases
             for bucket_work, _ in self._in_flight.values():
                 bucket_work.wait()
         work.wait()
-        *masks, order, checksums = (row.tolist() for row in flags.split(list(map(len, rows))))
-        if sample is not None and sum(checksums):
-            sample.report()
-        used, late, earlier = (set(compress(slots, mask)) for mask in masks)
-        last = sorted({slot.bucket for slot in used}, key=lambda b: (order[b.index], b.index))
-        older, before = map(set, self._passes)
-        alternate = older == set(last) != before  # as when the loss has a backward of its own
-        self._plan = self._passes[1] if alternate else [x for x in last if x in before]
-        self._passes = self._passes[1], last
-        return used, late | used & earlier
+        fields = flat.split([len(field) for field in own])
+        return _PassFlags._make(field.tolist() for field in fields)
 
     def _reduce(self, slots: Collection[Slot], again: Collection[Slot] = ()) -> None:
         """Make the means of `slots` their gradients; of those in `again`, hold them once more."""
