@@ -28,40 +28,65 @@ _hooked: WeakSet[Accelerator] = WeakSet()  # their hooks keep a CustomObjects al
 
 def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator) -> None:
     """Make `save_state` end the round and store `state`, and `load_state` load it. Local."""
-    if not isinstance(state, FSDPState):
-        accelerator.register_save_state_pre_hook(lambda *_: state.full_state_dict())
-        if accelerator not in _hooked:
-            _hooked.add(accelerator)
-            CustomObjects(accelerator)
-        accelerator.register_for_checkpointing(state)
-        return
+    if isinstance(state, FSDPState):
+        _register_shard_files(state, accelerator)
+    else:
+        _register_custom_object(state, accelerator)
+
+
+def _register_custom_object(state: RegisteredMethod, accelerator: Accelerator) -> None:
+    """Let Accelerate store the state itself, after a hook has ended the round."""
+    accelerator.register_save_state_pre_hook(lambda *_: state.full_state_dict())
+    if accelerator not in _hooked:
+        _hooked.add(accelerator)
+        CustomObjects(accelerator)
+    accelerator.register_for_checkpointing(state)
+
+
+def _register_shard_files(state: FSDPState, accelerator: Accelerator) -> None:
     if not getattr(accelerator, "is_fsdp2", False):
         raise UsageError("this Accelerator has not sharded the model: save with mt.Checkpoints")
     if len(members_of(state._optimizer)) > 1:
         raise UsageError("Accelerate saves one optimizer per FSDP2 model: save with mt.Checkpoints")
-    number = _counts[accelerator] = _counts.get(accelerator, 0) + 1
-    name = "mpitrain_{}_shard_{}_of_{}.pt".format(number, *state._place)
+    _counts[accelerator] = _counts.get(accelerator, 0) + 1
+    file = _ShardFile(state, accelerator, number=_counts[accelerator])
+    accelerator.register_save_state_pre_hook(file.save)
+    accelerator.register_load_state_pre_hook(file.load)
 
-    def save(models: list[torch.nn.Module], weights: object, folder: str) -> None:
+
+class _ShardFile:
+    """The file with a method's state for this rank's shard. The first replica writes it.
+
+    `number` tells the sharded methods of one Accelerator apart, in the order of registration.
+    """
+
+    def __init__(self, state: FSDPState, accelerator: Accelerator, number: int) -> None:
+        self._state = state
+        self._accelerator = accelerator
+        shard, shard_count = state._place
+        self._prefix = f"mpitrain_{number}_shard_"
+        self._name = f"{self._prefix}{shard}_of_{shard_count}.pt"
+
+    def save(self, models: list[torch.nn.Module], weights: object, folder: str) -> None:
+        state = self._state
         state.full_state_dict()  # ends the round
         if state._strategy.rounds.local:
-            _save_again(accelerator, models, state._optimizer, folder)
+            _save_again(self._accelerator, models, state._optimizer, folder)
         if state.comm.rank == 0:
-            torch.save(state._own_state(), Path(folder, name))
-        accelerator.wait_for_everyone()
+            torch.save(state._own_state(), Path(folder, self._name))
+        self._accelerator.wait_for_everyone()
 
-    def load(models: object, folder: str) -> None:
-        if not any(Path(folder).glob(f"mpitrain_{number}_shard_*")):
-            return _start_empty(state, folder)
-        if not Path(folder, name).exists():
+    def load(self, models: object, folder: str) -> None:
+        if not any(Path(folder).glob(f"{self._prefix}*")):
+            _start_empty(self._state, folder)
+            return
+        path = Path(folder, self._name)
+        if not path.exists():
             raise Mismatch(
-                f"{str(folder)!r} has no {name}: it was saved with another dp_shard_size; load it "
-                "before you register the method, which then starts from zero"
+                f"{str(folder)!r} has no {self._name}: it was saved with another dp_shard_size; "
+                "load it before you register the method, which then starts from zero"
             )
-        state.load_state_dict(torch.load(Path(folder, name), map_location="cpu", weights_only=True))
-
-    accelerator.register_save_state_pre_hook(save)
-    accelerator.register_load_state_pre_hook(load)
+        self._state.load_state_dict(torch.load(path, map_location="cpu", weights_only=True))
 
 
 def _start_empty(state: RegisteredMethod, folder: str) -> None:
