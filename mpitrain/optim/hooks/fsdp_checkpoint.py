@@ -14,7 +14,7 @@ from torch import Tensor
 from mpitrain.compressors.error_feedback import STEPS_KEY
 from mpitrain.optim.hooks.fsdp_mesh import ShardComm
 from mpitrain.optim.hooks.registered import Parameters
-from mpitrain.optim.method.dcp_state import incomplete_mark
+from mpitrain.optim.method.dcp_state import incomplete_mark, is_packed
 from mpitrain.optim.method.residual_carryover import split_key
 from mpitrain.utils.dtensors import empty_like, is_dtensor, shard_of, shard_position, sharded_like
 from mpitrain.utils.log import get_logger
@@ -22,6 +22,7 @@ from mpitrain.utils.torch_compat import tree_map, unwrapped_name
 
 LOG = get_logger(__name__)
 StateDict = dict[str, Any]
+KindAndKey = tuple[str, str]  # of the tensor state["kept"][kind][key]
 REPLICA = "replica weights"  # the kind under which those of `model_average` are stored
 OWN_KEY = "in a pipeline, give each pipeline rank's stateful() a key of its own"
 OTHER_STAGES = (
@@ -31,61 +32,128 @@ OTHER_STAGES = (
 
 
 def join(state: StateDict, params: Parameters, shard_comm: ShardComm) -> StateDict:
-    """Return the state dict of all shards. Collective."""
-    replica = state.get("replica", {})
-    own = {**state["kept"], REPLICA: {name: each["values"] for name, each in replica.items()}}
-    dtypes = {}  # None for a tensor that is not elementwise
-    for kind, key, tensor, param in _entries(own, params):
-        shard = shard_of(param)
-        shape = (shard.numel(),) if split_key(key)[0] else shard.shape  # notes are flat
-        dtypes[kind, key] = tensor.dtype if tensor.shape == shape else None
-    gathered = shard_comm.all_gather_object(dtypes)  # an empty shard may lack keys
+    """Return the state dict of all shards. Collective.
+
+    Elementwise tensors are taken out of `state`, and become DTensors. What then remains of each
+    shard is gathered in "per_shard". The first shard supplies what belongs to no parameter.
+    """
+    weights = {name: each["values"] for name, each in state.get("replica", {}).items()}
+    remaining = {**state["kept"], REPLICA: weights}
     kept: StateDict = {}
-    for (kind, key), dtype in sorted({k: v for each in gathered for k, v in each.items()}.items()):
-        param = params.get(split_key(key)[1])  # None for another rank's expert
-        if param is not None and all(each.get((kind, key), dtype) for each in gathered):
-            tensor = own.get(kind, {}).pop(key, None)
-            if tensor is None or not tensor.numel():  # empty views would look like tied weights
-                tensor = torch.zeros(shard_of(param).shape, dtype=dtype, device=param.device)
-            shard = tensor.view(shard_of(param).shape)
-            if shard.storage_offset():  # torch could neither save nor copy such a DTensor
-                shard = shard.clone()
-            kept.setdefault(kind, {})[key] = sharded_like(param, shard)
-    digests = {name: each["replaces"] for name, each in replica.items()}
-    rest = {"kept": own, "rounds": state["rounds"], "digests": digests, **incomplete_mark(state)}
-    if layout := _layout(params, shard_comm.size):
-        rest["layout"] = layout
-    on_cpu = tree_map(lambda x: x.to("cpu", copy=True) if torch.is_tensor(x) else x, rest)
-    per_shard = shard_comm.all_gather_object(on_cpu)
-    for kind, tensors in per_shard[0]["kept"].items():
-        counters = {key: x for key, x in tensors.items() if split_key(key)[1] not in params}
+    for (kind, key), dtype in _elementwise_dtypes(remaining, params, shard_comm).items():
+        tensor = remaining.get(kind, {}).pop(key, None)
+        kept.setdefault(kind, {})[key] = _as_dtensor(tensor, params[_name_in(key)], dtype)
+
+    own_entry = _per_shard_entry(state, remaining, layout=_layout(params, shard_comm.size))
+    per_shard = shard_comm.all_gather_object(own_entry)
+    first = per_shard[0]  # other shards may be empty
+    for kind, tensors in first["kept"].items():
+        counters = {key: x for key, x in tensors.items() if _name_in(key) not in params}
         kept.setdefault(kind, {}).update(counters)
-    common = {"names": state["names"], "owner": None, "rounds": per_shard[0]["rounds"]}
-    mark = incomplete_mark(per_shard[0])  # other shards may be empty
-    return {**common, **mark, "kept": kept, "per_shard": per_shard}
+    return {
+        "names": state["names"],
+        "owner": None,
+        "rounds": first["rounds"],
+        **incomplete_mark(first),
+        "kept": kept,
+        "per_shard": per_shard,
+    }
+
+
+def _elementwise_dtypes(
+    kept: StateDict, params: Parameters, shard_comm: ShardComm
+) -> dict[KindAndKey, torch.dtype]:
+    """Return the dtypes of the tensors with a value per element of their parameter. Collective.
+
+    An empty shard may lack a tensor, so the shards that have it decide. The keys are sorted.
+    """
+    own: dict[KindAndKey, torch.dtype | None] = {}  # None for a tensor that is not elementwise
+    for kind, key, tensor, param in _entries(kept, params):
+        shard = shard_of(param)
+        shape = (shard.numel(),) if _is_flat(key) else shard.shape
+        own[kind, key] = tensor.dtype if tensor.shape == shape else None
+
+    dtypes = {}
+    not_elementwise = set()
+    for of_shard in shard_comm.all_gather_object(own):
+        for (kind, key), dtype in of_shard.items():
+            if dtype is None:
+                not_elementwise.add((kind, key))
+            elif _name_in(key) in params:  # or else it is of another rank's expert
+                dtypes[kind, key] = dtype
+    return {entry: dtypes[entry] for entry in sorted(dtypes.keys() - not_elementwise)}
+
+
+def _as_dtensor(tensor: Tensor | None, param: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return a DTensor like `param` whose shard on this rank is `tensor`, or else zeros."""
+    shape = shard_of(param).shape
+    if tensor is None or not tensor.numel():  # empty views would look like tied weights
+        tensor = torch.zeros(shape, dtype=dtype, device=param.device)
+    shard = tensor.view(shape)
+    if shard.storage_offset():  # torch could neither save nor copy such a DTensor
+        shard = shard.clone()
+    return sharded_like(param, shard)
+
+
+def _per_shard_entry(state: StateDict, kept: StateDict, layout: str) -> StateDict:
+    """Return this shard's item of "per_shard", with copies of its tensors on the CPU."""
+    digests = {name: each["replaces"] for name, each in state.get("replica", {}).items()}
+    entry = {"kept": kept, "rounds": state["rounds"], "digests": digests, **incomplete_mark(state)}
+    if layout:
+        entry["layout"] = layout
+    entry = tree_map(lambda x: x.to("cpu", copy=True) if torch.is_tensor(x) else x, entry)
+    return entry
 
 
 def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDict:
     """Return the part of a joined or unsharded state dict for shard `place`, [rank, size]."""
-    from torch.distributed.tensor import distribute_tensor
-
     kept = {kind: dict(tensors) for kind, tensors in state["kept"].items()}
     for kind, key, tensor, param in _entries(state["kept"], params):
-        if tensor.numel() != param.numel():
-            continue
-        mesh, placements = param.device_mesh, param.placements
-        if is_dtensor(tensor) and (tensor.device_mesh, tensor.placements) != (mesh, placements):
-            tensor = tensor.full_tensor()
-        if not is_dtensor(tensor):
-            whole = tensor.reshape(param.shape)
-            tensor = distribute_tensor(whole, mesh, placements, src_data_rank=None)
-        kept[kind][key] = shard_of(tensor).flatten() if split_key(key)[0] else shard_of(tensor)
+        if tensor.numel() == param.numel():
+            shard = _own_shard(tensor, param)
+            kept[kind][key] = shard.flatten() if _is_flat(key) else shard
     weights = kept.pop(REPLICA, {})
-    per_shard = state.get("per_shard", [])
+
+    own = _own_entry(state, params, place)
+    for kind in kept.keys() | (own["kept"].keys() - {REPLICA}):
+        kept.setdefault(kind, {}).update(own["kept"].get(kind, {}))
+    weights |= own["kept"].get(REPLICA, {})  # buffers
+    names = own["digests"].keys() & weights.keys()  # torch.distributed.checkpoint reads no weights
+    replica = {name: {"replaces": own["digests"][name], "values": weights[name]} for name in names}
+    return {
+        "names": state["names"],
+        "owner": state["owner"],
+        "rounds": own["rounds"],
+        **incomplete_mark(state),
+        "kept": kept,
+        "replica": replica,
+    }
+
+
+def _own_shard(tensor: Any, param: Any) -> Tensor:
+    """Return this rank's shard of a whole tensor or a DTensor, divided as `param` is.
+
+    Collective for a DTensor that is divided in another way.
+    """
+    from torch.distributed.tensor import distribute_tensor
+
+    mesh = param.device_mesh
+    placements = param.placements
+    if is_dtensor(tensor) and (tensor.device_mesh, tensor.placements) != (mesh, placements):
+        tensor = tensor.full_tensor()
+    if not is_dtensor(tensor):
+        whole = tensor.reshape(param.shape)
+        tensor = distribute_tensor(whole, mesh, placements, src_data_rank=None)
+    return shard_of(tensor)
+
+
+def _own_entry(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDict:
+    """Return this shard's item of "per_shard", or an empty one unless the shards are the same."""
     rank, size = place
-    own = {"kept": {}, "rounds": state["rounds"], "digests": {}}
+    per_shard = state.get("per_shard", [])
+    entry = {"kept": {}, "rounds": state["rounds"], "digests": {}}
     if len(per_shard) == size and per_shard[rank].get("layout", "") == _layout(params, size):
-        own |= per_shard[rank]  # torch.distributed.checkpoint omits empty dicts
+        entry |= per_shard[rank]  # torch.distributed.checkpoint omits empty dicts
     elif per_shard:
         LOG.info(
             "the state was saved on %d shards and loads on %d others: any low-rank factors start "
@@ -93,13 +161,7 @@ def split(state: StateDict, params: Parameters, place: Sequence[int]) -> StateDi
             len(per_shard),
             size,
         )
-    for kind in kept.keys() | own["kept"].keys() - {REPLICA}:
-        kept.setdefault(kind, {}).update(own["kept"].get(kind, {}))
-    weights |= own["kept"].get(REPLICA, {})  # buffers
-    names = own["digests"].keys() & weights.keys()  # torch.distributed.checkpoint reads no weights
-    replica = {name: {"replaces": own["digests"][name], "values": weights[name]} for name in names}
-    common = {"names": state["names"], "owner": state["owner"], "rounds": own["rounds"]}
-    return {**common, **incomplete_mark(state), "kept": kept, "replica": replica}
+    return entry
 
 
 def _layout(params: Parameters, size: int) -> str:
@@ -113,25 +175,57 @@ def own_stages(state: StateDict, names: Sequence[str], origin: Any) -> tuple[Sta
 
     If all ranks of a pipeline save under one key, DCP stores the tensors of all stages, but the
     record of only one rank. `origin` is the size of the job and the first rank with these stages.
+
+    Tensors are matched by name if some were read for our parameters that the record does not list,
+    or if it lists all of ours and more. Otherwise the state stays as it is and is matched by
+    position, with a warning if its tensors seem to be those of other stages.
     """
-    if not state["names"] or isinstance(state["names"][-1], str):
+    if not is_packed(state):
         return state, ""
-    *saved, (record,) = state["names"]
-    ordered = list(map(unwrapped_name, names))
-    own, known = set(ordered), set(map(unwrapped_name, saved))
-    read = [(kind, key) for kind, tensors in state["kept"].items() for key in tensors]
-    owner = {key: unwrapped_name(split_key(key[1])[1]) for key in (*record["keys"], *read)}
-    added = [key for key in read if owner[key] in own and owner[key] not in known]
-    if added or own < known:
-        keys = [key for key in record["keys"] if owner[key] not in known or owner[key] in own]
-        rest = (x for each in record["entries"].get("per_shard", ()) for x in each["kept"].values())
-        lost = added and any(tensors.keys() - {STEPS_KEY} for tensors in rest)
-        state = {**state, "names": [*ordered, (record | {"keys": keys + added},)]}
-        return state, f"low-rank factors start anew: {OWN_KEY}" if lost else ""
-    size, first = record["entries"].get("origin") or origin
-    moved = size == origin[0] and first != origin[1]
-    differs = len(own) != len(known) or 0 < len(known.intersection(own)) < len(own)
-    return state, OTHER_STAGES if (moved or differs) and known & set(owner.values()) else ""
+    *recorded_names, (record,) = state["names"]
+    own_names = list(map(unwrapped_name, names))
+    own = set(own_names)
+    recorded = set(map(unwrapped_name, recorded_names))
+    read_keys = [(kind, key) for kind, tensors in state["kept"].items() for key in tensors]
+
+    only_own = own - recorded
+    added_keys = [key for key in read_keys if _parameter_of(key) in only_own]
+    if added_keys or own < recorded:
+        only_recorded = recorded - own
+        keys = [key for key in record["keys"] if _parameter_of(key) not in only_recorded]
+        own_record = record | {"keys": keys + added_keys}
+        state = {**state, "names": [*own_names, (own_record,)]}
+        if added_keys and _has_per_shard_tensors(record):  # only the record's rank has stored them
+            return state, f"low-rank factors start anew: {OWN_KEY}"
+        return state, ""
+
+    seems_foreign = _is_of_other_ranks(record, origin) or _are_other_parameters(own, recorded)
+    has_tensors = any(_parameter_of(key) in recorded for key in (*record["keys"], *read_keys))
+    if seems_foreign and has_tensors:
+        return state, OTHER_STAGES
+    return state, ""
+
+
+def _has_per_shard_tensors(record: StateDict) -> bool:
+    """Return whether any item of "per_shard" holds a tensor other than a count of steps."""
+    per_shard = record["entries"].get("per_shard", ())
+    return any(
+        tensors.keys() - {STEPS_KEY} for entry in per_shard for tensors in entry["kept"].values()
+    )
+
+
+def _is_of_other_ranks(record: StateDict, origin: Sequence[int]) -> bool:
+    """Return whether other ranks have saved `record`. Only a job of the same size can tell."""
+    job_size, first_rank = origin
+    saved_job_size, saved_first_rank = record["entries"].get("origin") or origin
+    return saved_job_size == job_size and saved_first_rank != first_rank
+
+
+def _are_other_parameters(own: set[str], recorded: set[str]) -> bool:
+    """As many names, of which none is the same, count as the same parameters under new names."""
+    if len(own) != len(recorded):
+        return True
+    return own != recorded and not own.isdisjoint(recorded)
 
 
 def empty_shards(outline: StateDict, params: Parameters) -> dict[Tensor, Tensor]:
@@ -147,5 +241,23 @@ def _entries(kept: StateDict, params: Parameters) -> Iterator[tuple[str, str, An
     """Yield kind, key, tensor and parameter for all that belongs to a parameter."""
     for kind, tensors in kept.items():
         for key, tensor in tensors.items():
-            if (param := params.get(split_key(key)[1])) is not None:
+            if (param := params.get(_name_in(key))) is not None:
                 yield kind, key, tensor, param
+
+
+def _name_in(key: str) -> str:
+    """Return NAME of the key "NAME" or ":note:NAME"."""
+    _, name = split_key(key)
+    return name
+
+
+def _parameter_of(kind_and_key: KindAndKey) -> str:
+    """Return the name of a tensor's parameter, without the parts that wrappers add."""
+    _, key = kind_and_key
+    return unwrapped_name(_name_in(key))
+
+
+def _is_flat(key: str) -> bool:
+    """A compressor's own state, with the key ":note:NAME", does not have its parameter's shape."""
+    note, _ = split_key(key)
+    return bool(note)

@@ -28,6 +28,7 @@ OPTIONAL_KEYS = "age", "anchors", "orders", "noise"
 # The key of an empty dict in a state that lacks tensors. DCP neither stores nor overwrites it, so
 # it marks a template into which DCP cannot have read them.
 INCOMPLETE = "incomplete"
+_RECORD_ENTRIES = "rounds", "replica", "per_shard", INCOMPLETE  # `pack` stores each as a whole
 StateDict = dict[str, Any]
 Template = Mapping[tuple[str, str], Tensor]  # the parameter of each (kind, key) that will be stored
 
@@ -54,25 +55,49 @@ class Stateful:
 
 
 def pack(state: StateDict, template: Template, **more: Any) -> StateDict:
-    """Return `state` with all keys of `template`. `unpack` also returns the entries of `more`."""
+    """Return `state` with all keys of `template`. `unpack` also returns the entries of `more`.
+
+    "kept" gets the DTensors and the tensors of `template`, with zeros for those that `state` lacks.
+    The record at the end of "names" gets the other tensors. A count of steps goes into both.
+    """
     tensors = _tensors(state)
-    others = {key: x for key, x in tensors.items() if key not in template and not is_dtensor(x)}
-    optional = "rounds", "replica", "per_shard", INCOMPLETE
-    entries = {key: state[key] for key in optional if key in state}
-    record = {"keys": list(tensors), "tensors": to_cpu(others), "entries": entries | more}
+    in_record = {key: x for key, x in tensors.items() if key not in template and not is_dtensor(x)}
+    entries = {key: state[key] for key in _RECORD_ENTRIES if key in state}
+    record = {"keys": list(tensors), "tensors": to_cpu(in_record), "entries": entries | more}
+
     kept: StateDict = {kind: {} for kind in state["kept"]}
     for (kind, key), tensor in tensors.items():
-        if (kind, key) not in others or key == STEPS_KEY:
+        if (kind, key) not in in_record or key == STEPS_KEY:
             kept[kind][unwrapped_name(key)] = tensor
     for (kind, key), param in template.items():
         if (kind, key) not in tensors:
-            device = param.device if is_dtensor(param) else "cpu"
-            zeros = torch.zeros_like(param, dtype=wide_dtype(param), device=device)
-            kept.setdefault(kind, {})[unwrapped_name(key)] = zeros.contiguous()
-    names, rounds = [*state["names"], (record,)], dict(state["rounds"])
+            kept.setdefault(kind, {})[unwrapped_name(key)] = _zeros_for(param)
+
+    return {
+        "names": [*state["names"], (record,)],
+        "owner": state["owner"],
+        "rounds": _without_optional_keys(state["rounds"]),
+        "kept": kept,
+    }
+
+
+def _zeros_for(param: Tensor) -> Tensor:
+    """Return a tensor into which DCP can read a value for each element of `param`."""
+    device = param.device if is_dtensor(param) else "cpu"
+    return torch.zeros_like(param, dtype=wide_dtype(param), device=device).contiguous()
+
+
+def _without_optional_keys(rounds: StateDict) -> StateDict:
+    """Return the part of the rounds' state that DCP finds in every checkpoint and new state."""
+    rounds = dict(rounds)
     if "way" in rounds:
-        rounds["way"] = {k: x for k, x in rounds["way"].items() if k not in OPTIONAL_KEYS}
-    return {"names": names, "owner": state["owner"], "rounds": rounds, "kept": kept}
+        rounds["way"] = {key: x for key, x in rounds["way"].items() if key not in OPTIONAL_KEYS}
+    return rounds
+
+
+def is_packed(state: StateDict) -> bool:
+    """Return whether `state` is a result of `pack`, whose "names" end with the record."""
+    return bool(state["names"]) and not isinstance(state["names"][-1], str)
 
 
 def unpack(state: StateDict, warns: bool, optional: Collection[str] = ()) -> StateDict:
@@ -80,7 +105,7 @@ def unpack(state: StateDict, warns: bool, optional: Collection[str] = ()) -> Sta
 
     It does not warn if tensors of the kinds in `optional` were not read.
     """
-    if not state["names"] or isinstance(state["names"][-1], str):
+    if not is_packed(state):
         return state
     *names, (record,) = state["names"]
     tensors = _tensors(state)
