@@ -213,30 +213,42 @@ class ModelAverage:
                 _write(tensors, {name: state[name]["values"] for name in names})
 
     def _put_mean(self, within_step: bool) -> None:
+        """Set this rank's replica aside, and write the mean into the model. Collective.
+
+        Digests of the mean later show which tensors the program has written to.
+        """
         apart = self._apart()
         trainable = {name: param for name, param in self._trained.items() if param.requires_grad}
-        merged = {id(x) for module in self._mode_dependent() for x in module.parameters(False)}
+        mergeable = self._mergeable_ids()
         if isinstance(self._rounds, JobRounds):
-            named = *self._model.named_parameters(), *self._model.named_buffers()
-            tensors = {name: x for name, x in named if x.layout is torch.strided}
+            tensors = _dense_tensors(self._model)
             self._replica = _copies(tensors)
             self._rounds.put_shared_model()
         else:
             tensors = {**trainable, **apart, **self._named_buffers()}
             buffers_differ = self.buffers_differ()
-            copied = tensors
-            if not (apart or within_step) and self._is_round_over():
-                copied = {name: x for name, x in tensors.items() if id(x) in merged}
-                copied |= self._named_buffers() if buffers_differ else {}
-            self._replica = _copies(copied)
+            if apart or within_step or not self._is_round_over():
+                self._replica = _copies(tensors)
+            else:
+                self._replica = _copies(self._may_change(tensors, mergeable, buffers_differ))
             self._average_for_evaluation(apart, within_step)
             if buffers_differ:
                 self._buffers.synchronize()
         self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
         self._tensors = tensors
-        frozen = apart.keys() - trainable.keys()
-        rounded = [n for n, x in tensors.items() if id(x) in merged or merged and n in frozen]
-        self._sketches = {name: sketch(tensors[name].detach().flatten()) for name in rounded}
+        self._sketches = _sketch_rounded(tensors, mergeable, frozen=apart.keys() - trainable.keys())
+
+    def _mergeable_ids(self) -> set[int]:
+        """Return the ids of the parameters into which their module's `eval()` may merge others."""
+        modules = self._mode_dependent()
+        return {id(param) for module in modules for param in module.parameters(False)}
+
+    def _may_change(self, tensors: Named, mergeable: set[int], buffers_differ: bool) -> Named:
+        """Return the tensors that an evaluation may change although the weights are the mean."""
+        changing = {name: tensor for name, tensor in tensors.items() if id(tensor) in mergeable}
+        if buffers_differ:
+            changing |= self._named_buffers()
+        return changing
 
     def _average_for_evaluation(self, apart: Named, within_step: bool) -> None:
         """Note what `average` needs to take this mean for the end of the round."""
@@ -333,6 +345,25 @@ def _set_modes(modes: list[tuple[Module, bool]]) -> None:
             module.train(True)  # as torch calls it: `mode` may have no default
         else:
             module.train()
+
+
+def _dense_tensors(model: Module) -> dict[str, Tensor]:
+    named = [*model.named_parameters(), *model.named_buffers()]
+    return {name: tensor for name, tensor in named if tensor.layout is torch.strided}
+
+
+def _sketch_rounded(tensors: Named, mergeable: set[int], frozen: set[str]) -> Named:
+    """Return sketches of the weights that `eval()` and `train()` may round by merging.
+
+    These are the `mergeable` ones by id and, if the model has any, the `frozen` ones by name.
+    """
+    if not mergeable:
+        return {}
+    return {
+        name: sketch(tensor.detach().flatten())
+        for name, tensor in tensors.items()
+        if id(tensor) in mergeable or name in frozen
+    }
 
 
 def _copies(tensors: Named) -> dict[str, Tensor]:

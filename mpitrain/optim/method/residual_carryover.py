@@ -117,8 +117,17 @@ class ResidualCarryover:
 
     @never_compile
     def _add_to_gradient(self, key: Key, grad: Tensor | None) -> tuple[Tensor] | None:
-        done = key in self.added and self._params[key[1]].grad is not None
-        if done or key not in self.pending or grad is None or grad.layout is not torch.strided:
+        """Return `grad` plus the pending residual, or None to leave it as it is.
+
+        Gradients that accumulate get it once. If the program has set `param.grad` to None, the
+        residual was discarded with it, and is added again.
+        """
+        if key not in self.pending:
+            return None
+        if grad is None or grad.layout is not torch.strided:
+            return None
+        _, index = key
+        if key in self.added and self._params[index].grad is not None:
             return None
         self.added.add(key)
         return (torch.add(grad, self._residuals[key].to(grad), alpha=self._scale()),)
