@@ -1,7 +1,16 @@
 """Runs a compressor or synchronizer for a model whose backward torch controls, with DDP or FSDP2.
 
 A reducer passes the gradients to the `Strategy`, and step hooks on the torch optimizer tell it when
-a step has happened.
+a step has happened. A training step calls these methods of `RegisteredMethod`:
+
+    backward()  _before_gradient   if the program has skipped the last step, discard its residuals
+                _end_backward      keep this backward for the step, or discard it after an overflow
+    step()      _before_step       prepare the method for the update
+                _after_step        once every optimizer of the model has stepped, call
+                  _end_step        commit the residuals, and end the round if it is due
+
+A compressor that was registered without a single optimizer has no step hooks of its own. Then
+`_end_backward` calls `_end_step`, and `DiscardedGradients` rolls back what no optimizer has used.
 """
 
 from __future__ import annotations
@@ -83,15 +92,10 @@ class RegisteredMethod:
         self._check_arguments(trained)
         if self._options["synchronizer"] is None and isinstance(self._optimizer, OptimizerList):
             self._optimizer = None  # `DiscardedGradients` follows each parameter's optimizer
-        self._stepped: Counter[int] = Counter()  # by id, until all optimizers have stepped
-        self._unmatched: Counter[int] = Counter()  # the same, but a save does not reset it
-        self._frozen: dict[int, bool] = {}  # by id, in the last step of its own optimizer
-        self._overflowed = False  # the last backward, so that a GradScaler skips the step
-        self._unchecked: list[torch.Tensor] = []  # of the last backward; see `_check_skipped`
-        self._checks_skipped = scaler is None
-        self._early_checks = EARLY_CHECKS if scaler is None else 0  # that remain
+        self._owns_buffers = False  # whether the method keeps the model's buffers equal
+        self._optimizer_steps = _OptimizerSteps(self._optimizer)
+        self._awaits_step = False  # a backward has ended, which the program may use or discard
         self._sample: Sample | None = None  # from the end of the last round of local steps
-        self._stepping = self._warned = self._awaits_step = self._owns_buffers = False
 
     # -- the registration ------------------------------------------------------------------------
 
@@ -122,6 +126,7 @@ class RegisteredMethod:
         _check_communicator(comm, self._options)
         warn_about_combination(self._options, self._optimizer, comm)
         self._compare_options(comm)
+        self._scaler_check = _MissingScalerCheck(self._scaler, comm.rank)
 
         self._cleanup = ExitStack()  # no callback may refer to this object
         self._release = weakref.finalize(self, self._cleanup.close)
@@ -191,15 +196,86 @@ class RegisteredMethod:
     @torch_compat.never_compile
     def _before_gradient(self) -> None:
         """Drop the residuals of a backward whose gradients the program cleared without a step."""
-        if self._awaits_step:
-            self._awaits_step = False
-            if self._discarded is not None:
-                self._discarded.roll_back()
-            elif self._sees_skipped_step():
-                self._reducer.accumulating = False
-                self._strategy.zero_grad()
-                self._check_skipped()
-            self._unchecked = []
+        if not self._awaits_step:
+            return
+        self._awaits_step = False
+        if self._discarded is not None:
+            self._discarded.roll_back()
+        elif self._sees_skipped_step():
+            self._discard_backward()
+            self._scaler_check.check_postponed()
+        self._scaler_check.drop_postponed()
+
+    def _end_backward(self, gradients: list[torch.Tensor]) -> None:
+        """Keep this backward for the step, unless `gradients` have overflowed. Collective."""
+        self._check_not_joined()
+        if self._strategy.rounds.local:
+            is_finite = self._check_local_gradients(gradients)
+        else:
+            is_finite = self._check_averaged_gradients(gradients)
+        if self._optimizer_steps.are_several and self._scales_loss():
+            self._optimizer_steps.overflowed = not self._finite_on_all_ranks(gradients)
+        if is_finite:
+            self._keep_backward()
+        else:
+            self._discard_backward()
+        if self._optimizer is None:
+            self._assume_step(is_finite)
+
+    @pauses_compiler
+    def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if self._is_real_step(optimizer, args, kwargs):
+            self._begin_step(args, kwargs)
+
+    def _begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Prepare the method for the update of one optimizer."""
+        strategy = self._strategy
+        self._prepare_update(args, kwargs)
+        is_first = self._optimizer_steps.begin()
+        if is_first and not strategy.rounds.local:
+            strategy.drift.expect_message(self._optimizer)
+        with self._untoggled():
+            strategy.rounds.begin()
+
+    @torch_compat.never_compile
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        """End the training step if `optimizer` is the last one of the model to step."""
+        rounds = self._strategy.rounds
+        if isinstance(rounds, LocalRounds):
+            rounds.restore_settings()
+        is_counted = self._optimizer_steps.end(optimizer)
+        if not is_counted:
+            return
+        if self._optimizer_steps.all_have_stepped():
+            with self._untoggled():
+                self._end_step()
+        self._warn_if_another_rests(optimizer)
+
+    @torch.no_grad()
+    def _end_step(self) -> None:
+        """Commit the residuals, and end the round if it is due. Collective."""
+        strategy = self._strategy
+        self._clear_step()
+        if self._owns_buffers and not strategy.rounds.local:
+            strategy.buffers.synchronize()
+        strategy.update(lambda closure: None, closure=None, amp={})  # the optimizer has stepped
+        round_ended = strategy.synchronize_if_due()
+        if round_ended:
+            self._compare_replicas()
+        if trace.on:
+            self._trace_traffic()
+
+    # -- the parts of a backward -----------------------------------------------------------------
+
+    def _keep_backward(self) -> None:
+        self._awaits_step = True
+        self._reducer.accumulating = True
+
+    def _discard_backward(self) -> None:
+        """Forget the backward passes after the last step, and their residuals."""
+        self._awaits_step = False
+        self._reducer.accumulating = False
+        self._strategy.zero_grad()
 
     def _sees_skipped_step(self) -> bool:
         strategy = self._strategy
@@ -208,85 +284,72 @@ class RegisteredMethod:
             return all(param.grad is None for param in self._params)
         return all_cleared(self._params)
 
-    def _check_skipped(self) -> None:
-        """Warn if a local step was skipped for an overflow, as by a GradScaler that we lack.
-
-        It looks only once, because some programs discard a backward in every step.
-        """
-        if self._unchecked:
-            self._checks_skipped = False
-            self._check_without_scaler(self._unchecked)
-
-    def _end_backward(self, gradients: list[torch.Tensor]) -> None:
-        strategy = self._strategy
+    def _check_not_joined(self) -> None:
         if self._optimizer is not None and self._is_out_of_batches():
             raise UsageError(
                 "DDP's join() runs no optimizer steps on a rank without batches: use "
                 "register_compression without optimizer=, or DistributedOptimizer.join()"
             )
-        if strategy.rounds.local:
-            finite = self._agree_on_overflow(gradients)
-        else:  # an overflow must not reach the residuals
-            finite = not strategy.keeps_state or self._finite_on_all_ranks(gradients)
-            if not finite and strategy.needs_scale:
-                self._warn_without_scaler("residuals are wrong whenever the loss scale changes")
-        self._reducer.accumulating = self._awaits_step = finite
-        scales = self._scaler is not None and self._scaler.is_enabled()
-        if scales and isinstance(self._optimizer, OptimizerList):
-            self._overflowed = not self._finite_on_all_ranks(gradients)
-        if not finite:
-            strategy.zero_grad()
-        elif self._optimizer is None:
-            self._step()
-        if self._discarded is not None:
-            self._awaits_step = True
-            if self._is_out_of_batches():  # only the other ranks see the steps
-                self._discarded.forget()
-            elif finite:
-                self._discarded.after_commit()
-
-    def _finite_on_all_ranks(self, gradients: list[torch.Tensor]) -> bool:
-        return _all_finite(gradients)  # they are averaged
 
     def _is_out_of_batches(self) -> bool:
         return False
 
-    def _agree_on_overflow(self, gradients: list[torch.Tensor]) -> bool:
-        """Make all ranks skip a local step if one does, so that their rounds end together."""
-        if self._scaler is not None and self._scaler.is_enabled():
-            overflow = torch.tensor([float(not _all_finite(gradients))], device="cpu")
-            finite = not self.comm.all_reduce(overflow, "max").item()
-            for gradient in () if finite else gradients:
-                gradient.fill_(nan)
-            return finite
-        if self._early_checks:
-            self._early_checks -= 1
-            return self._check_without_scaler(gradients)
-        if self._strategy.carryover.pending:  # an overflow must not use up these residuals
-            return self._check_without_scaler(gradients)
-        if self._checks_skipped:
-            self._unchecked = self._worth_keeping(gradients)
+    def _scales_loss(self) -> bool:
+        return self._scaler is not None and self._scaler.is_enabled()
+
+    def _check_averaged_gradients(self, gradients: list[torch.Tensor]) -> bool:
+        """Return False for an overflow that would reach the compressor's state. Collective."""
+        if not self._strategy.keeps_state:
+            return True
+        is_finite = self._finite_on_all_ranks(gradients)
+        if not is_finite and self._strategy.needs_scale:
+            self._scaler_check.warn_once("residuals are wrong whenever the loss scale changes")
+        return is_finite
+
+    def _finite_on_all_ranks(self, gradients: list[torch.Tensor]) -> bool:
+        return _all_finite(gradients)  # they are averaged
+
+    def _check_local_gradients(self, gradients: list[torch.Tensor]) -> bool:
+        """Return False for an overflow in a local step. Without a scaler, few steps look for it."""
+        if self._scales_loss():
+            return self._agree_on_overflow(gradients)
+        # An overflow must not use up the residuals that are carried over.
+        if self._scaler_check.is_early() or self._strategy.carryover.pending:
+            return self._scaler_check.check(gradients)
+        self._scaler_check.postpone(self._worth_keeping(gradients))
         return True
+
+    def _agree_on_overflow(self, gradients: list[torch.Tensor]) -> bool:
+        """Make all ranks skip a local step if one does, so that their rounds end together.
+
+        Returns whether the gradients of all ranks are finite. Collective.
+        """
+        overflow = torch.tensor([float(not _all_finite(gradients))], device="cpu")
+        is_finite = not self.comm.all_reduce(overflow, "max").item()
+        if not is_finite:
+            for gradient in gradients:
+                gradient.fill_(nan)
+        return is_finite
 
     def _worth_keeping(self, gradients: list[torch.Tensor]) -> list[torch.Tensor]:
         return gradients  # DDP's buckets, which stay as they are until the next backward
 
-    def _check_without_scaler(self, gradients: list[torch.Tensor]) -> bool:
-        finite = _all_finite(gradients)
-        if not finite:
-            self._warn_without_scaler("a rank that skips a step misses the end of the round")
-        return finite
+    def _assume_step(self, is_finite: bool) -> None:
+        """Without step hooks, count a finite backward as a step, and prepare its rollback."""
+        if is_finite:
+            self._end_step()
+        if self._discarded is None:
+            return
+        self._awaits_step = True
+        if self._is_out_of_batches():  # only the other ranks see the steps
+            self._discarded.forget()
+        elif is_finite:
+            self._discarded.after_commit()
 
-    def _warn_without_scaler(self, consequence: str) -> None:
-        if self._scaler is None and not self._warned:
-            self._warned = True
-            warn(
-                f"gradients on rank {self.comm.rank} are not finite. With a GradScaler, pass "
-                f"scaler=scaler when you register the method; without it {consequence}",
-                ResultWarning,
-            )
+    # -- the parts of an optimizer's step --------------------------------------------------------
 
     def _before_any_step(self, optimizer: Optimizer) -> None:
+        """Without step hooks of our own, torch calls this for every optimizer of the process."""
         if self._discarded is not None:
             self._discarded.before_step(optimizer)
         if self._release.alive:
@@ -294,38 +357,36 @@ class RegisteredMethod:
             self._strategy.drift.sample(optimizer, others=is_ours)
             self._strategy.drift.expect_message(optimizer)
 
-    @pauses_compiler
-    def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        # torch.distributed.checkpoint creates optimizer state by a step with lr=0 and no backward.
-        has_closure = any(x is not None for x in (*args[1:], *kwargs.values()))
-        rates = (group.get("lr", 1) for group in optimizer.param_groups)
-        is_real = self._awaits_step or has_closure or any(rates)
-        if is_real or not all_cleared(parameters_of(optimizer)):
-            self._begin_step(args, kwargs)
+    def _is_real_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        """Return False for the step by which torch.distributed.checkpoint creates optimizer state.
 
-    def _begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        That step has no backward before it, no closure, lr=0, and gradients that are zero.
+        """
+        if self._awaits_step:
+            return True
+        has_closure = any(x is not None for x in (*args[1:], *kwargs.values()))
+        if has_closure or any(group.get("lr", 1) for group in optimizer.param_groups):
+            return True
+        return not all_cleared(parameters_of(optimizer))
+
+    def _prepare_update(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Tell the strategy of the update, and put the closure that it returns into `kwargs`."""
+        strategy = self._strategy
         given = kwargs.get("closure")  # Lightning's; a positional one may be something else
-        closure = self._strategy.before_step(
-            given and as_called(given),
-            lambda: self._awaits_step and len(args) == 1,
-            first=not self._stepped,
+        closure = strategy.before_step(
+            closure=as_called(given) if given else given,
+            reduced=lambda: self._awaits_step and len(args) == 1,
+            first=not self._optimizer_steps.stepped,
         )
-        if isinstance(self._strategy.rounds, LocalRounds):
-            closure = self._strategy.rounds.convert_settings(closure)
+        if isinstance(strategy.rounds, LocalRounds):
+            closure = strategy.rounds.convert_settings(closure)
         if closure is not given:
             kwargs["closure"] = uncompiled(closure)
-        if not (self._stepping or self._stepped or self._strategy.rounds.local):
-            self._strategy.drift.expect_message(self._optimizer)
-        self._stepping = True
-        with self._untoggled():
-            self._strategy.rounds.begin()
 
     @contextmanager
     def _untoggled(self) -> Iterator[None]:
         """Show the method as trainable what is frozen only for another optimizer, as in a GAN."""
-        several = isinstance(self._optimizer, OptimizerList)
-        pairs = zip(self._strategy._params, self._params, strict=True) if several else ()
-        toggled = [x for x, own in pairs if not (x.requires_grad or self._frozen.get(id(own)))]
+        toggled = self._toggled_parameters() if self._optimizer_steps.are_several else []
         for param in toggled:
             param.requires_grad = True
         try:
@@ -334,56 +395,43 @@ class RegisteredMethod:
             for param in toggled:
                 param.requires_grad = False
 
-    @torch_compat.never_compile
-    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
-        if isinstance(self._strategy.rounds, LocalRounds):
-            self._strategy.rounds.restore_settings()
-        # The hooks run twice if a subclass's step() calls its parent's. After an overflow, a
-        # GradScaler may skip only some of the optimizers.
-        stepping, self._stepping = self._stepping, False
-        if not stepping or self._overflowed:
-            return
-        self._stepped[id(optimizer)] += 1
-        if isinstance(self._optimizer, OptimizerList):
-            self._frozen |= {id(x): not x.requires_grad for x in parameters_of(optimizer)}
-        if len(self._stepped) == len(members_of(self._optimizer)):
-            with self._untoggled():
-                self._step()
-        self._unmatched[id(optimizer)] += 1
-        resting = (x for x in members_of(self._optimizer) if id(x) not in self._unmatched)
-        if (other := next(resting, None)) is None:
-            self._unmatched.clear()
-        elif self._unmatched[id(optimizer)] == UNMATCHED_STEPS:
+    def _toggled_parameters(self) -> list[torch.Tensor]:
+        """Return the method's frozen parameters that their own optimizer has not seen frozen."""
+        was_frozen = self._optimizer_steps.was_frozen
+        return [
+            param  # under FSDP2, the shard of `optimized`
+            for param, optimized in zip(self._strategy._params, self._params, strict=True)
+            if not param.requires_grad and not was_frozen(optimized)
+        ]
+
+    def _warn_if_another_rests(self, optimizer: Optimizer) -> None:
+        resting = self._optimizer_steps.count_unmatched(optimizer)
+        if resting is not None:
             self._strategy.checks.warn_once(
                 f"{type(optimizer).__name__} has stepped {UNMATCHED_STEPS} times and "
-                f"{type(other).__name__} not once, so no round ends and the replicas drift: call "
+                f"{type(resting).__name__} not once, so no round ends and the replicas drift: call "
                 "step() of every optimizer, if need be without gradients"
             )
 
-    @torch.no_grad()
-    def _step(self) -> None:
-        strategy = self._strategy
-        self._stepped.clear()
-        self._reducer.accumulating = self._awaits_step = False
-        self._unchecked = []
-        if self._owns_buffers and not strategy.rounds.local:
-            strategy.buffers.synchronize()
-        strategy.update(lambda closure: None, None, {})  # the optimizer has stepped already
-        round_ended = strategy.synchronize_if_due()
-        if round_ended and strategy.rounds.local and isinstance(strategy.rounds, LocalRounds):
-            self._compare_replicas(strategy.rounds)
-        if trace.on:
-            self._trace_traffic()
+    def _clear_step(self) -> None:
+        """Forget the backward passes and the updates of the step that is ending."""
+        self._optimizer_steps.stepped.clear()
+        self._awaits_step = False
+        self._reducer.accumulating = False
+        self._scaler_check.drop_postponed()
 
-    def _trace_traffic(self) -> None:
-        trace.note("traffic", nbytes=self._strategy.nbytes, other=self._strategy.other_nbytes)
-
-    def _compare_replicas(self, rounds: LocalRounds) -> None:
-        """Report a mismatch that this round's status has shown, and set the next checksum."""
+    def _compare_replicas(self) -> None:
+        """After local steps, report a mismatch that the round has shown. Set the next checksum."""
+        rounds = self._strategy.rounds
+        if not (rounds.local and isinstance(rounds, LocalRounds)):
+            return
         if self._sample is not None and rounds.checksums_differ:
             self._sample.report()
         self._sample = self._strategy.drift.take()
         rounds.checksum = self._sample.checksum if self._sample else 0
+
+    def _trace_traffic(self) -> None:
+        trace.note("traffic", nbytes=self._strategy.nbytes, other=self._strategy.other_nbytes)
 
     # -- the public methods ----------------------------------------------------------------------
 
@@ -396,7 +444,7 @@ class RegisteredMethod:
     def in_sync(self) -> bool:
         """False within a round of local steps, and after a warning that the replicas differ."""
         drift = self._strategy.drift
-        within_step = self._stepped and not self._strategy.model_average.active
+        within_step = self._optimizer_steps.stepped and not self._strategy.model_average.active
         return self._strategy.level and not (within_step or drift.fired or drift.in_doubt)
 
     def averaged_model(self) -> AbstractContextManager[None]:
@@ -404,7 +452,8 @@ class RegisteredMethod:
 
         All ranks must enter it. See `DistributedOptimizer.averaged_model`.
         """
-        return self._open().model_average.temporarily(within_step=bool(self._stepped))
+        within_step = bool(self._optimizer_steps.stepped)
+        return self._open().model_average.temporarily(within_step=within_step)
 
     @torch_compat.never_compile
     def synchronize(self) -> None:
@@ -427,7 +476,7 @@ class RegisteredMethod:
     def _own_state(self) -> dict[str, Any]:
         if self._discarded is not None:
             self._discarded.roll_back()
-        if self._stepped:
+        if self._optimizer_steps.stepped:
             warn(
                 "state_dict() lacks a step of only some optimizers: call synchronize() first",
                 ResultWarning,
@@ -498,7 +547,7 @@ class RegisteredMethod:
         self._check_state_dict(state_dict)
         state = self._open().state
         state.load_state_dict(state.unpack(state_dict, warns=self.comm.rank == 0))
-        self._stepped.clear()
+        self._optimizer_steps.stepped.clear()
         if self._discarded is not None:
             self._discarded.forget()
 
@@ -539,9 +588,9 @@ class RegisteredMethod:
         """Count a step that only some optimizers have taken, before a synchronization."""
         strategy = self._open()
         with self._untoggled():
-            if self._stepped:
+            if self._optimizer_steps.stepped:
                 with strategy.model_average.on_replica():
-                    self._step()
+                    self._end_step()
             yield strategy
         self._trace_traffic()  # no step may follow
 
@@ -551,6 +600,106 @@ class RegisteredMethod:
                 "this state is closed, by close() or by a later registration for its parameters"
             )
         return self._strategy
+
+
+class _OptimizerSteps:
+    """Counts the `step()` calls of a model's optimizers. A training step takes one of each.
+
+    The hooks run twice if a subclass's `step()` calls its parent's, and that counts once. After an
+    overflow a GradScaler may skip only some of the optimizers, so none of their steps counts.
+    """
+
+    def __init__(self, optimizer: Any) -> None:
+        self._members = members_of(optimizer)
+        self.are_several = isinstance(optimizer, OptimizerList)
+        self.stepped: set[int] = set()  # the ids of those that have stepped in this training step
+        self.overflowed = False  # whether the last backward has; only set if they are several
+        self._in_step = False  # between an optimizer's hooks
+        self._unmatched: Counter[int] = Counter()  # by id, until all have stepped; a save keeps it
+        self._frozen: dict[int, bool] = {}  # by parameter id, in the last step of its own optimizer
+
+    def begin(self) -> bool:
+        """Note that a `step()` begins, and return whether it is the first of the training step."""
+        is_first = not (self._in_step or self.stepped)
+        self._in_step = True
+        return is_first
+
+    def end(self, optimizer: Optimizer) -> bool:
+        """Note that a `step()` has ended, and return whether it counts."""
+        has_begun = self._in_step
+        self._in_step = False
+        if not has_begun or self.overflowed:
+            return False
+        self.stepped.add(id(optimizer))
+        if self.are_several:
+            self._frozen |= {id(x): not x.requires_grad for x in parameters_of(optimizer)}
+        return True
+
+    def all_have_stepped(self) -> bool:
+        return len(self.stepped) == len(self._members)
+
+    def was_frozen(self, param: torch.Tensor) -> bool:
+        """Return whether `param` was frozen in the last step of its own optimizer."""
+        return self._frozen.get(id(param), False)
+
+    def count_unmatched(self, optimizer: Optimizer) -> Optimizer | None:
+        """Count a step. Return another optimizer if it has just rested for UNMATCHED_STEPS."""
+        self._unmatched[id(optimizer)] += 1
+        resting = [member for member in self._members if id(member) not in self._unmatched]
+        if not resting:
+            self._unmatched.clear()
+            return None
+        return resting[0] if self._unmatched[id(optimizer)] == UNMATCHED_STEPS else None
+
+
+class _MissingScalerCheck:
+    """Warns once of an overflow if the program has passed no GradScaler, since it may use one.
+
+    A check makes the host wait for the GPU. So in local steps, only the first EARLY_CHECKS backward
+    passes are checked at once. Later checks are postponed, and take place only if the program skips
+    the step. That is done only once, because some programs discard a backward in every step.
+    """
+
+    def __init__(self, scaler: Any, rank: int) -> None:
+        self._rank = rank
+        self._warns = scaler is None
+        self._early_checks = EARLY_CHECKS if scaler is None else 0  # that remain
+        self._postpones = scaler is None
+        self._postponed: list[torch.Tensor] = []  # gradients of the last backward
+
+    def is_early(self) -> bool:
+        return self._early_checks > 0
+
+    def check(self, gradients: list[torch.Tensor]) -> bool:
+        """Return whether the gradients of a local step are finite, and warn if they are not."""
+        if self._early_checks:
+            self._early_checks -= 1
+        is_finite = _all_finite(gradients)
+        if not is_finite:
+            self.warn_once("a rank that skips a step misses the end of the round")
+        return is_finite
+
+    def postpone(self, gradients: list[torch.Tensor]) -> None:
+        if self._postpones:
+            self._postponed = gradients
+
+    def check_postponed(self) -> None:
+        """Call it when the program has skipped a step."""
+        if self._postponed:
+            self._postpones = False
+            self.check(self._postponed)
+
+    def drop_postponed(self) -> None:
+        self._postponed = []
+
+    def warn_once(self, consequence: str) -> None:
+        if self._warns:
+            self._warns = False
+            warn(
+                f"gradients on rank {self._rank} are not finite. With a GradScaler, pass "
+                f"scaler=scaler when you register the method; without it {consequence}",
+                ResultWarning,
+            )
 
 
 @cache
