@@ -103,21 +103,31 @@ class MethodState:
 
     def set_template(self, params: Sequence[Tensor], compressor: Any) -> None:
         """List the state with a value per weight, regardless of the step and the rank count."""
-        traits, template = self._traits, {}
-        local = self._options["synchronizer"] is not None and not traits.sends_gradients
-        kinds = ["moves"] if local else []
-        if traits.start or not local:
-            kinds.append("gradients")
         codecs = compressors.assign_compressors(compressor, params, self._names)
+        template = {}
         for index, (name, param) in enumerate(zip(self._names, params, strict=True)):
-            codec = codecs.get(index)
-            keys = [(kind, name) for kind in kinds if codec and codec.feedback]
-            if outer_momentum.KIND in traits.state_kinds:
-                keys.append((outer_momentum.KIND, name))
-            if codec and compressors.traits_of(codec).momentum and is_dtensor(param):
-                keys.append(("gradients", f":momentum:{name}"))
-            template.update(dict.fromkeys(keys if param.requires_grad else (), param))
+            if param.requires_grad:
+                keys = self._template_keys(name, param, codecs.get(index))
+                template.update(dict.fromkeys(keys, param))
         self.template = template
+
+    def _template_keys(
+        self, name: str, param: Tensor, codec: compressors.Compressor | None
+    ) -> list[tuple[str, str]]:
+        """Return the kind and the key of each tensor with a value per element of `param`."""
+        traits = self._traits
+        sends_deltas = self._options["synchronizer"] is not None and not traits.sends_gradients
+        keys = []
+        if codec and codec.feedback:
+            if sends_deltas:
+                keys.append(("moves", name))
+            if traits.start or not sends_deltas:  # a warm-up sends gradients
+                keys.append(("gradients", name))
+        if outer_momentum.KIND in traits.state_kinds:
+            keys.append((outer_momentum.KIND, name))
+        if codec and compressors.traits_of(codec).momentum and is_dtensor(param):
+            keys.append(("gradients", f":momentum:{name}"))
+        return keys
 
     @property
     def saved_template(self) -> Template:
@@ -276,17 +286,25 @@ class MethodState:
                 ResultWarning,
             )
         state = self.collect()
-        rank = self._comm.rank
-        size = self._comm.size
-        residuals = any(state["kept"].get(kind, {}).keys() - {STEPS_KEY} for kind in RESIDUALS)
         for kind in {kind for kind, _ in self.template}.intersection(CARRIED):
             # DCP then loads the count into a new state, for `_warn_if_incomplete`.
             state["kept"].setdefault(kind, {}).setdefault(STEPS_KEY, torch.tensor(0, device="cpu"))
         if self._empty_kinds(state):
             state[INCOMPLETE] = {}
-        own = size > 1 and not self.averaged and (residuals or self._replicas_differ())
-        own = own or any(outer_momentum.OWNER_KEY in held for held in state["kept"].values())
-        return {**state, "names": list(self._names), "owner": [rank, size] if own else None}
+        owner = [self._comm.rank, self._comm.size] if self._is_per_rank(state["kept"]) else None
+        return {**state, "names": list(self._names), "owner": owner}
+
+    def _is_per_rank(self, kept: State) -> bool:
+        """Say whether this rank's state may differ from that of the others.
+
+        A part of divided state always does. Residuals and replicas do until they are averaged.
+        """
+        if any(outer_momentum.OWNER_KEY in tensors for tensors in kept.values()):
+            return True
+        if self._comm.size == 1 or self.averaged:
+            return False
+        has_residuals = any(kept.get(kind, {}).keys() - {STEPS_KEY} for kind in RESIDUALS)
+        return has_residuals or self._replicas_differ()
 
     def _replicas_differ(self) -> bool:
         holders = state_holders(self._optimizer) if self._rounds.local else ()
@@ -375,21 +393,25 @@ class MethodState:
         if kind == CODEC:
             codec = self._traits.codec
             return self._comm.size > 1 and codec is not None and codec.feedback
-        if kind == "gradients":
-            compressed = isinstance(self._transport, CompressedTransport)
-            used = compressed and (self._traits.sends_gradients or not self._rounds.local)
-        else:
-            kinds = self._traits.state_kinds
-            sends_deltas = (
-                isinstance(self._rounds, LocalRounds) and not self._traits.sends_gradients
-            )
-            used = sends_deltas and kind in kinds
-        if not used or kind not in RESIDUALS:
-            return used
+        if not self._keeps_kind(kind):
+            return False
+        if kind not in RESIDUALS:
+            return True
         codec = self._codecs.get(index)
-        return codec is not None and (
-            note in compressors.traits_of(codec).state_names if note else codec.feedback
-        )
+        if codec is None:
+            return False
+        if note:
+            return note in compressors.traits_of(codec).state_names
+        return codec.feedback
+
+    def _keeps_kind(self, kind: str) -> bool:
+        """Say whether the method keeps state of this kind, at this point of the training."""
+        traits = self._traits
+        if kind == "gradients":
+            is_compressed = isinstance(self._transport, CompressedTransport)
+            return is_compressed and (traits.sends_gradients or not self._rounds.local)
+        sends_deltas = isinstance(self._rounds, LocalRounds) and not traits.sends_gradients
+        return sends_deltas and kind in traits.state_kinds
 
 
 def _is_trained(optimizer: Any) -> bool:
