@@ -6,10 +6,11 @@ import contextlib
 import glob
 import operator
 import os
+import pathlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, groupby, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 from zlib import crc32
 
 import numpy
@@ -35,6 +36,22 @@ NOT_SELF_CONTAINED = (
     "a key is an external link, a virtual dataset or in external storage, or the file is open for "
     "writing; pass the files that hold the data, closed"
 )
+
+
+class ScanOptions(NamedTuple):
+    """What the constructor needs to know of each file."""
+
+    keys: list[str]
+    sample_per_file: bool
+    pad: bool
+    stage: bool  # whether to find the file's `staging.Source`
+    decode: bool  # whether to search its integers for missing values
+    check_times: bool  # whether to read the ends of its coordinate
+
+
+class ScannedFile(NamedTuple):
+    layout: FileLayout | None  # None if the file is checked only when it is read
+    source: staging.Source | None  # None without `stage`
 
 
 class HDF5Dataset(torch.utils.data.Dataset[Any]):
@@ -106,61 +123,62 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         across_files: bool = True,
     ) -> None:
         self._owner = object()  # identifies this dataset's files in OPEN_FILES
-        names = [keys] if isinstance(keys, str) else keys
-        if not (isinstance(names, list | tuple) and names) or not all(
-            isinstance(name, str) and name for name in names
-        ):
-            raise UsageError(f"keys={keys!r:.80}: give the name of an array, or a list of names")
-        if transform is not None and not callable(transform):
-            raise UsageError(f"transform={transform!r:.80}: give a function of one sample")
-        for option, value in ("decode", decode), ("keep_integers", keep_integers), ("pad", pad):
-            if not isinstance(value, bool | None):
-                raise UsageError(f"{option}={value!r:.80}: give True or False")
+        _check_arguments(keys, transform, decode=decode, keep_integers=keep_integers, pad=pad)
         self._wants_pad = pad is not False
-        self._wants_raw, self._sample_per_file = decode is False, bool(sample_per_file)
-        self._row_offsets, span = ((), 1) if window is None else _parse_window(window)
-        self.keys, self.transform = tuple(names), transform
+        self._wants_raw = decode is False
+        self._sample_per_file = bool(sample_per_file)
+        self._row_offsets, span = _parse_window(window)
+        self.keys = (keys,) if isinstance(keys, str) else tuple(keys)
+        self.transform = transform
         self._single = isinstance(keys, str)
         directory = None if stage is None else staging.check_directory(stage)
         comm = None if comm is None else ranks.find(comm)
-        joined = across_files and len(set(self._row_offsets)) > 1
-        staged = directory is not None
-        options = self._sample_per_file, staged, bool(decode), joined, self._wants_pad
-        self.paths, checked = _scan(_as_list(paths), list(names), comm, options)
-        self._layouts = [layout for layout, _ in checked]  # None for a file that is not checked yet
-        files = {path: each for path, each in zip(self.paths, self._layouts, strict=True) if each}
+        windows_join_files = across_files and len(set(self._row_offsets)) > 1
+
+        # Open the files, and compare them with each other.
+        options = ScanOptions(
+            keys=list(self.keys),
+            sample_per_file=self._sample_per_file,
+            pad=self._wants_pad,
+            stage=directory is not None,
+            decode=bool(decode),
+            check_times=windows_join_files,
+        )
+        self.paths, files = _scan(_as_list(paths), comm, options)
+        self._layouts = [file.layout for file in files]
         self._comparison = Comparison(self.keys, decode, keep_integers, pad)
-        self._comparison.add(files)
+        layouts = zip(self.paths, self._layouts, strict=True)
+        self._comparison.add({path: layout for path, layout in layouts if layout})
         self._decoded_dtypes = dict(self._comparison.dtypes)
+
+        # Number the rows and the samples. A file without a layout is one sample.
         rows = [(each.length, each.chunk_length) if each else (1, 1) for each in self._layouts]
         self._row_starts = [0, *accumulate(length for length, _ in rows)]
         self.chunks = _count_windows(rows, span, across_files)
         self._starts = [0, *accumulate(count for count, _ in self.chunks)]
-        if joined:
+
+        if windows_join_files:
             self._check_times()
-        self._copies: list[staging.LocalCopy | None] = [None] * len(checked)
-        if directory is not None:
-            sources = [source for _, source in checked if source]
-            unfit = [source for each, source in checked if each and not each.self_contained]
-            reasons = dict.fromkeys(filter(None, unfit), NOT_SELF_CONTAINED)
-            self._copies = staging.stage(sources, directory, reasons, comm)
+        self._copies = _stage(files, directory, comm)
 
     def _check_times(self) -> None:
         """Warn once of breaks between files; without coordinates, judge by the file names."""
-        paths, starts, window = self.paths, self._row_starts, self._row_offsets
         ends = {n: each.ends for n, each in enumerate(self._layouts) if each and each.ends}
-        joins = [(ends[a], ends[b], starts[b] - starts[a + 1] + 1) for a, b in pairwise(ends)]
-        breaks, is_known = [], True
+        joins = []
+        for a, b in pairwise(ends):
+            rows_between = self._row_starts[b] - self._row_starts[a + 1]
+            joins.append(hdf5_times.FileJoin(ends[a], ends[b], distance=rows_between + 1))
+        breaks = []
+        are_comparable = True
         for (a, b), fault in zip(pairwise(ends), hdf5_times.find_breaks(joins), strict=True):
             text = (
-                f"the coordinate of the first axis {fault} from {paths[a]!r} ({ends[a].labels[1]}) "
-                f"into {paths[b]!r} ({ends[b].labels[0]})"
+                f"the coordinate of the first axis {fault} from {self.paths[a]!r} "
+                f"({ends[a].labels[1]}) into {self.paths[b]!r} ({ends[b].labels[0]})"
             )
-            is_joined = starts[b] > min(window) and starts[a + 1] < self._starts[-1] + max(window)
             if fault == hdf5_times.UNKNOWN:
                 LOG.info("%s", text)
-                is_known = False
-            elif fault and is_joined:
+                are_comparable = False
+            elif fault and self._windows_join(a, b):
                 breaks.append(text)
         alternative = "" if self._sample_per_file else ", or pass across_files=False"
         if breaks:
@@ -170,7 +188,15 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 ResultWarning,
             )
         else:
-            self._check_names(list(ends) if is_known else [], alternative)
+            self._check_names(list(ends) if are_comparable else [], alternative)
+
+    def _windows_join(self, before: int, after: int) -> bool:
+        """Return whether windows read rows on both sides of the join between these two files."""
+        first_row_read = min(self._row_offsets)
+        last_row_read = self._starts[-1] - 1 + max(self._row_offsets)
+        reads_before = first_row_read < self._row_starts[after]
+        reads_after = last_row_read >= self._row_starts[before + 1]
+        return reads_before and reads_after
 
     def _check_names(self, dated: list[int], alternative: str) -> None:
         """Warn if the numbers in the names run backwards. The files `dated` are in order."""
@@ -191,7 +217,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         """Return the samples of a batch; DataLoader calls this instead of `__getitem__`."""
-        kind, base = type(self), HDF5Dataset
+        kind = type(self)
+        base = HDF5Dataset
         if kind.__getitem__ is not base.__getitem__ and kind.__getitems__ is base.__getitems__:
             return [self[index] for index in indices]  # a subclass changes single samples only
         return self._samples(indices)
@@ -215,7 +242,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
 
     def _check_index(self, index: int) -> int:
         try:
-            number, length = operator.index(index), self._starts[-1]
+            number = operator.index(index)
+            length = self._starts[-1]
         except TypeError:
             raise TypeError(
                 f"index {index!r:.60}: give one integer; for batches, use "
@@ -294,7 +322,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             return _rows(array, "surrogateescape")
 
     def _open(self, number: int) -> OpenFile:
-        file, expected = self._open_copy_or_source(number), self._layouts[number]
+        file = self._open_copy_or_source(number)
+        expected = self._layouts[number]
         if expected and not expected.shapes:  # an older pickle expects no netCDF padding
             file = file.with_stored_shapes()
         found = file.layout
@@ -332,11 +361,27 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return file
 
 
-def _parse_window(window: Iterable[int]) -> tuple[tuple[int, ...], int]:
+def _check_arguments(keys: object, transform: object, **flags: object) -> None:
+    """Raise UsageError for an argument of the wrong type. The `flags` may be None."""
+    names = keys if isinstance(keys, list | tuple) else [keys]
+    are_names = all(isinstance(name, str) and name for name in names)
+    if not names or not are_names:
+        raise UsageError(f"keys={keys!r:.80}: give the name of an array, or a list of names")
+    if transform is not None and not callable(transform):
+        raise UsageError(f"transform={transform!r:.80}: give a function of one sample")
+    for option, value in flags.items():
+        if not isinstance(value, bool | None):
+            raise UsageError(f"{option}={value!r:.80}: give True or False")
+
+
+def _parse_window(window: Iterable[int] | None) -> tuple[tuple[int, ...], int]:
     """Return the offsets from the first row of a window, and the rows it spans, `t` included."""
+    if window is None:
+        return (), 1
     with contextlib.suppress(TypeError):
         if offsets := [operator.index(offset) for offset in window]:
-            low, high = min(0, *offsets), max(0, *offsets)
+            low = min(0, *offsets)
+            high = max(0, *offsets)
             return tuple(offset - low for offset in offsets), high - low + 1
     raise UsageError(f"window={window!r:.80}: give offsets of rows, such as (0, 6) or range(4)")
 
@@ -410,39 +455,77 @@ def _pattern(name: str) -> str:
 
 
 def _scan(
-    names: list[str], keys: list[str], comm: Group | None, options: tuple[bool, ...]
-) -> tuple[list[str], list[tuple[FileLayout | None, staging.Source | None]]]:
-    """Return the files and their layouts. With `comm`, collective: one rank opens each file."""
-    whole, staged, decode, joined, pad = options
-
-    def inspect(path: str, probe_nbytes: int) -> FileLayout:
-        file = open_file(path, keys, 0, whole, pad)
-        layout = probe(file, probe_nbytes) if decode else file.layout
-        ends = (each for data in file.datasets for each in hdf5_times.read_ends(data, whole))
-        return layout._replace(ends=next(ends, None)) if joined else layout
-
-    def check(mine: list[str]) -> list[tuple[FileLayout | None, staging.Source | None]]:
-        sources = staging.find_sources(mine) if staged else [None] * len(mine)
-        step = -(-len(paths) // MAX_CHECKED_FILES) if whole else 1
-        nbytes = dict.fromkeys([*paths[::step], paths[-1]], PROBE_NBYTES * step // len(paths))
-        nbytes[paths[0]] = PROBE_NBYTES  # a share may be less than one sample
-        found = {path: inspect(path, nbytes[path]) for path in mine if path in nbytes}
-        return list(zip(map(found.get, mine), sources, strict=True))
-
+    names: list[str], comm: Group | None, options: ScanOptions
+) -> tuple[list[str], list[ScannedFile]]:
+    """Return the paths and what each file holds. With `comm`, collective: one rank opens each."""
     if comm is None:
         paths = _expand(names)
-        return paths, check(paths)
-    digests = _gather(comm, lambda: crc32(ascii((names, keys, whole, staged)).encode()))
-    if len(set(digests)) > 1:
-        other = next(rank for rank, digest in enumerate(digests) if digest != digests[0])
-        raise UsageError(
-            f"rank {other} has other paths or keys than rank 0, or only one of them has stage or "
-            "sample_per_file; pass the same on all ranks, or leave out comm"
-        )
+        return paths, _scan_share(paths, all_paths=paths, options=options)
+    _check_same_arguments(comm, names, options)
     paths = _gather(comm, lambda: _expand(names) if comm.rank == 0 else None)[0]
-    mine = paths[comm.rank :: comm.size]
-    shares = _gather(comm, lambda: check(mine))
+    own_paths = paths[comm.rank :: comm.size]
+    shares = _gather(comm, lambda: _scan_share(own_paths, all_paths=paths, options=options))
     return paths, [shares[number % comm.size][number // comm.size] for number in range(len(paths))]
+
+
+def _check_same_arguments(comm: Group, names: list[str], options: ScanOptions) -> None:
+    """Raise UsageError on all ranks unless they scan the same files. Collective."""
+    arguments = names, options.keys, options.sample_per_file, options.stage
+    digests = _gather(comm, lambda: crc32(ascii(arguments).encode()))
+    for rank, digest in enumerate(digests):
+        if digest != digests[0]:
+            raise UsageError(
+                f"rank {rank} has other paths or keys than rank 0, or only one of them has stage "
+                "or sample_per_file; pass the same on all ranks, or leave out comm"
+            )
+
+
+def _scan_share(paths: list[str], all_paths: list[str], options: ScanOptions) -> list[ScannedFile]:
+    """Scan `paths`, which are this rank's share of `all_paths`."""
+    sources = staging.find_sources(paths) if options.stage else [None] * len(paths)
+    probe_nbytes = _select_files(all_paths, options.sample_per_file)
+    selected = [path for path in paths if path in probe_nbytes]
+    layouts = {path: _read_layout(path, probe_nbytes[path], options) for path in selected}
+    pairs = zip(paths, sources, strict=True)
+    return [ScannedFile(layouts.get(path), source) for path, source in pairs]
+
+
+def _select_files(paths: list[str], sample_per_file: bool) -> dict[str, int]:
+    """Return the files that the constructor opens, with the bytes of a key to probe in each.
+
+    It opens all. With `sample_per_file` their lengths are known, so it opens about
+    MAX_CHECKED_FILES evenly spaced ones, and the last.
+    """
+    stride = -(-len(paths) // MAX_CHECKED_FILES) if sample_per_file else 1
+    selected = [*paths[::stride], paths[-1]]
+    probe_nbytes = dict.fromkeys(selected, PROBE_NBYTES * stride // len(paths))
+    probe_nbytes[paths[0]] = PROBE_NBYTES  # a share may be less than one sample
+    return probe_nbytes
+
+
+def _read_layout(path: str, probe_nbytes: int, options: ScanOptions) -> FileLayout:
+    file = open_file(path, options.keys, 0, options.sample_per_file, options.pad)
+    layout = probe(file, probe_nbytes) if options.decode else file.layout
+    if options.check_times:
+        for dataset in file.datasets:
+            ends = next(hdf5_times.read_ends(dataset, options.sample_per_file), None)
+            if ends is not None:
+                return layout._replace(ends=ends)
+    return layout
+
+
+def _stage(
+    files: list[ScannedFile], directory: pathlib.Path | None, comm: Group | None
+) -> list[staging.LocalCopy | None]:
+    """Return each file's copy in `directory`, or None for one that is read in place."""
+    if directory is None:
+        return [None] * len(files)
+    sources = [file.source for file in files if file.source]
+    refusals = {}
+    for file in files:
+        if file.source and file.layout and not file.layout.self_contained:
+            refusals[file.source] = NOT_SELF_CONTAINED
+    return staging.stage(sources, directory, refusals, comm)
 
 
 def _gather(comm: Group, function: Callable[[], Any]) -> list[Any]:
