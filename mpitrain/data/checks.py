@@ -12,7 +12,7 @@ all-reduce; `check_data` checks any loader. Neither raises.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -85,16 +85,15 @@ def take_noted(comm: Group) -> tuple[int, Callable[[], None]]:
 def _compare(comm: Group, divided: str, whole: str) -> None:
     """Warn if `divided` differs between ranks, or `whole` is the same; '' is unknown."""
     all_divided, all_whole = zip(*comm.all_gather_object((divided, whole)), strict=True)
-    if comm.rank == 0 and comm.size > 1 and whole and len(set(all_whole)) == 1:
+    read_same_batches = whole != "" and len(set(all_whole)) == 1
+    if read_same_batches and comm.size > 1 and comm.rank == 0:
         warn(
             f"all {comm.size} ranks train on the same batches: divide the data with "
             "DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), batch_size)); "
             "its weights= replaces a WeightedRandomSampler",
             ResultWarning,
         )
-    first = all_divided[0]
-    differing = (rank for rank, data in enumerate(all_divided) if data and first and data != first)
-    other = next(differing, None)
+    other = _find_differing_rank(all_divided)
     if other is not None and comm.rank in (0, other):
         warn(
             f"rank {other} does not train on the data of rank 0: if each rank made its own random "
@@ -103,6 +102,16 @@ def _compare(comm: Group, divided: str, whole: str) -> None:
             "numpy and Python's random before splitting",
             ResultWarning,
         )
+
+
+def _find_differing_rank(digests: Sequence[str]) -> int | None:
+    """Return the first rank whose digest is known to differ from rank 0's; '' is unknown."""
+    if not digests[0]:
+        return None
+    for rank, data in enumerate(digests):
+        if data and data != digests[0]:
+            return rank
+    return None
 
 
 def digest(dataset: Any) -> str:

@@ -103,30 +103,54 @@ def find_encoding(dataset: h5py.Dataset, found: dict[str, Any]) -> Encoding | No
     stored = dataset.dtype
     if stored.kind not in "iuf":
         return None
-    code, attributes = stored.str[1:], {}
-    for name in sorted(found.keys() & {*PACKING, *MASKING}):
-        values = found[name].tolist() if found[name].dtype.kind in "iuf" else [_text(found, name)]
-        is_nan = name in MASKING and all(value != value for value in values)  # needs no decoding
-        if values and not is_nan and values != [PACKING.get(name)]:
-            attributes[name] = values
+    attributes = _select_effective(found)
     unusable = [name for name in attributes if not _is_usable(name, found[name], stored)]
-    is_unsigned = stored.kind == "i" and _text(found, "_Unsigned") in ("true", "True")
-    dtype, integer_dtype = numpy.dtype(code.replace("i", "u") if is_unsigned else code), None
-    if attributes:
-        factors = [found[name] for name in PACKING if name in attributes and name not in unusable]
-        if stored.kind != "f" and not factors and not PACKING.keys() <= found.keys():
+    factors = [found[name] for name in PACKING if name in attributes and name not in unusable]
+    needs_floats = bool(attributes)  # for unpacked values, or for NaN
+
+    type_code = stored.str[1:]  # without the byte order
+    dtype = numpy.dtype(type_code)
+    if stored.kind == "i" and _text(found, "_Unsigned") in ("true", "True"):
+        attributes["_Unsigned"] = ["true"]
+        dtype = numpy.dtype(type_code.replace("i", "u"))
+
+    # Integers that are masked but not packed can stay integers while none is missing. A file with
+    # both attributes of packing counts as packed, even if they are 1 and 0.
+    integer_dtype = None
+    if needs_floats:
+        is_packed = bool(factors) or all(name in found for name in PACKING)
+        if stored.kind != "f" and not is_packed:
             integer_dtype = dtype
         dtype = numpy.result_type(dtype, numpy.float32, *factors)
-    if is_unsigned:
-        attributes["_Unsigned"] = ["true"]
-    has_own = "_FillValue" in found and "_FillValue" not in unusable
-    default_fill = None if has_own else DEFAULT_FILLS.get(code)
-    prefilled = bool(default_fill) and not attributes and _uses_fill(dataset, default_fill)
-    units = _text(found, "units") or _text(found, "value_type")  # pandas' unit of time
-    legends = tuple((name, _text(found, name, count=None)) for name in LEGENDS if name in found)
+
+    has_own_fill = "_FillValue" in found and "_FillValue" not in unusable
+    default_fill = None if has_own_fill else DEFAULT_FILLS.get(type_code)
     return Encoding(
-        attributes, units, dtype, default_fill, unusable, prefilled, integer_dtype, legends
+        attributes=attributes,
+        units=_text(found, "units") or _text(found, "value_type"),  # pandas' unit of time
+        dtype=dtype,
+        default_fill=default_fill,
+        unusable=unusable,
+        prefilled=bool(default_fill) and not attributes and _uses_fill(dataset, default_fill),
+        integer_dtype=integer_dtype,
+        legends=tuple((name, _text(found, name, count=None)) for name in LEGENDS if name in found),
     )
+
+
+def _select_effective(found: dict[str, Any]) -> dict[str, list[Any]]:
+    """Return the attributes of packing and masking, but for those that change no value."""
+    attributes = {}
+    for name in sorted(found.keys() & {*PACKING, *MASKING}):
+        is_numeric = found[name].dtype.kind in "iuf"
+        values = found[name].tolist() if is_numeric else [_text(found, name)]
+        if not values:
+            continue
+        if name in PACKING and values == [PACKING[name]]:
+            continue
+        if name in MASKING and all(value != value for value in values):  # NaN needs no decoding
+            continue
+        attributes[name] = values
+    return attributes
 
 
 def find_columns(dataset: h5py.Dataset, found: dict[str, Any]) -> str:

@@ -67,6 +67,13 @@ class FileLayout(NamedTuple):
         return [*encodings, *self.meanings]
 
 
+class ChunkCache(NamedTuple):
+    """The size of one dataset's chunk cache."""
+
+    slots: int  # of HDF5's hash table
+    nbytes: int
+
+
 class OpenFile(NamedTuple):
     """The datasets of one file, in the order of the keys."""
 
@@ -92,7 +99,7 @@ def open_file(
     try:
         layout, caches = _inspect(file, keys, cache_nbytes, whole, pad)
         datasets = [_with_cache(file, *pair) for pair in zip(keys, caches, strict=True)]
-        return OpenFile(datasets, layout, sum(nbytes for _, nbytes in caches))
+        return OpenFile(datasets, layout, sum(cache.nbytes for cache in caches))
     except BaseException as error:
         file.close()  # or the traceback would keep it open
         if isinstance(error, OSError | KeyError | RuntimeError | TypeError):
@@ -191,41 +198,66 @@ def _open_failure(path: str, error: OSError) -> str:
 
 def _inspect(
     file: h5py.File, keys: Sequence[str], cache_nbytes: int, whole: bool, pad: bool
-) -> tuple[FileLayout, list[tuple[int, int]]]:
-    """Return the layout of a file, and the slots and bytes of each key's chunk cache."""
+) -> tuple[FileLayout, list[ChunkCache]]:
+    """Return the layout of a file, and the size of each key's chunk cache."""
     gaps = list(storage.check_closed(file))
     datasets = [_find(file, key, scalar_ok=whole) for key in keys]
-    attributed = [(dataset, read_attributes(dataset)) for dataset in datasets]
-    conventions = tuple(text for pair in attributed for text in check_convention(*pair))
-    dimensions: dict[object, int] = {}
-    arrays = [netcdf.find_shape(data, dimensions) if pad else data.shape for data in datasets]
-    shapes = tuple((1,) * whole + shape for shape in arrays)
+    with_attributes = [(dataset, read_attributes(dataset)) for dataset in datasets]
+    conventions = tuple(text for pair in with_attributes for text in check_convention(*pair))
+
+    shapes = _find_shapes(datasets, whole=whole, pad=pad)
     lengths = {key: shape[0] for key, shape in zip(keys, shapes, strict=True)}
     if len(set(lengths.values())) > 1:
         raise _refusal(file, f"the keys differ in length along the first axis, {lengths}")
-    linked = [dataset.file for dataset in datasets if dataset.id.fileno != file.id.fileno]
-    gaps += [text for other in linked for text in storage.check_closed(other)]
+
+    # The values may lie in other files: behind a link, in virtual sources or in external storage.
+    linked_files = [dataset.file for dataset in datasets if dataset.id.fileno != file.id.fileno]
+    for linked_file in linked_files:
+        gaps += storage.check_closed(linked_file)
     stored = [_check_storage(dataset, gaps) for dataset in datasets]
-    indirect = any(dataset.is_virtual or dataset.external for dataset in datasets)
-    largest = max(stored, key=lambda dataset: math.prod(dataset.shape[1:]) * dataset.dtype.itemsize)
-    names = [_type_name(dataset.dtype) for dataset in datasets]
+    has_virtual = any(dataset.is_virtual for dataset in datasets)
+    uses_other_files = linked_files or has_virtual or any(dataset.external for dataset in datasets)
+
+    type_names = [_type_name(dataset.dtype) for dataset in datasets]
     layout = FileLayout(
         length=shapes[0][0],
-        chunk_length=largest.chunks[0] if largest.chunks and not whole else 1,
-        types=tuple(f"{name} {shape[1:]}" for name, shape in zip(names, shapes, strict=True)),
-        cacheable=whole or max(map(math.prod, map(_chunks_of_sample, stored))) <= MAX_CACHE_NBYTES,
-        self_contained=not (linked or indirect) and file.mode == "r",
-        encodings=tuple(find_encoding(*pair) for pair in attributed),
+        chunk_length=1 if whole else _find_chunk_length(stored),
+        types=tuple(f"{name} {shape[1:]}" for name, shape in zip(type_names, shapes, strict=True)),
+        cacheable=whole or all(map(_sample_fits_cache, stored)),
+        self_contained=not uses_other_files and file.mode == "r",
+        encodings=tuple(find_encoding(*pair) for pair in with_attributes),
         gaps=tuple(gaps[:1]),
         conventions=conventions,
-        columns=tuple(find_columns(*pair) for pair in attributed),
+        columns=tuple(find_columns(*pair) for pair in with_attributes),
         shapes=shapes,
-        stored_shapes=tuple((1,) * whole + dataset.shape for dataset in datasets),
+        stored_shapes=_find_shapes(datasets, whole=whole, pad=False),
         meanings=tuple(dict(_find_meanings(dataset.id.get_type())) for dataset in datasets),
     )
-    if any(dataset.is_virtual for dataset in datasets):
+    if has_virtual:
         cache_nbytes = 0  # HDF5 gives each source a cache of this size
     return layout, [_cache_size(dataset, cache_nbytes, whole) for dataset in stored]
+
+
+def _find_shapes(
+    datasets: list[h5py.Dataset], whole: bool, pad: bool
+) -> tuple[tuple[int, ...], ...]:
+    """Return the shapes: as netCDF pads them with `pad`, and after an axis of 1 with `whole`."""
+    first_axis = (1,) if whole else ()
+    if not pad:
+        return tuple(first_axis + dataset.shape for dataset in datasets)
+    dimensions: dict[object, int] = {}
+    return tuple(first_axis + netcdf.find_shape(dataset, dimensions) for dataset in datasets)
+
+
+def _find_chunk_length(datasets: list[h5py.Dataset]) -> int:
+    """Return the samples per chunk of the dataset with the largest samples; 1 without chunks."""
+    largest = max(datasets, key=lambda each: math.prod(each.shape[1:]) * each.dtype.itemsize)
+    return largest.chunks[0] if largest.chunks else 1
+
+
+def _sample_fits_cache(dataset: h5py.Dataset) -> bool:
+    count, chunk_nbytes = _chunks_of_sample(dataset)
+    return count * chunk_nbytes <= MAX_CACHE_NBYTES
 
 
 def _find(file: h5py.File, key: str, scalar_ok: bool = False) -> h5py.Dataset:
@@ -265,7 +297,8 @@ def _check_storage(
         return dataset
     if dataset in parents:  # reading it would crash HDF5
         raise UsageError(f"{storage.locate(dataset)} is its own source; remove the cycle")
-    stored, own = [], find_encoding(dataset, read_attributes(dataset))
+    virtual_encoding = find_encoding(dataset, read_attributes(dataset))
+    stored = []
     units: set[str] = set()
 
     @functools.cache
@@ -273,20 +306,29 @@ def _check_storage(
         source = _find(_open(path), key, scalar_ok=True)
         gaps.extend(storage.check_closed(source.file))
         stored.append(_check_storage(source, gaps, (*parents, dataset)))
-        found = find_encoding(source, read_attributes(source))
-        if own and found and found.attributes and found.describe() != own.describe():
+        encoding = find_encoding(source, read_attributes(source))
+        if encoding is None:
+            return source
+        if _hides_encoding(virtual_encoding, source_encoding=encoding):
             gaps.append(
-                f"{storage.locate(source)} has {found.describe():.200}, unlike the virtual dataset "
-                "that maps it; give the source files as paths, with decode=True"
+                f"{storage.locate(source)} has {encoding.describe():.200}, unlike the virtual "
+                "dataset that maps it; give the source files as paths, with decode=True"
             )
-        if found and found.units:
-            units.add(found.units)
+        if encoding.units:
+            units.add(encoding.units)
         return source
 
     gaps += storage.check_virtual(dataset, open_source)
     if len(units) > 1:
         gaps.append(f"{storage.locate(dataset)} mixes units {sorted(units)}; convert its sources")
     return stored[0] if stored and stored[0].ndim == dataset.ndim else dataset
+
+
+def _hides_encoding(virtual_encoding: Encoding | None, source_encoding: Encoding) -> bool:
+    """Return whether a source has packing or fill values, and its virtual dataset not the same."""
+    if virtual_encoding is None or not source_encoding.attributes:
+        return False
+    return source_encoding.describe() != virtual_encoding.describe()
 
 
 def _stored_type_name(dataset: h5py.Dataset) -> str:
@@ -351,24 +393,24 @@ def _chunks_of_sample(dataset: h5py.Dataset) -> tuple[int, int]:
     return count, math.prod(chunks) * itemsize
 
 
-def _cache_size(dataset: h5py.Dataset, wanted_nbytes: int, whole: bool) -> tuple[int, int]:
-    """Return the hash slots and bytes of a cache that holds at least one sample's chunks."""
+def _cache_size(dataset: h5py.Dataset, wanted_nbytes: int, whole: bool) -> ChunkCache:
+    """Return the size of a cache that holds at least one sample's chunks."""
     count, chunk_nbytes = _chunks_of_sample(dataset)
     if not count:
-        return 1, 0
+        return ChunkCache(slots=1, nbytes=0)
     if whole or count * chunk_nbytes > MAX_CACHE_NBYTES:
-        return 1, chunk_nbytes  # HDF5 needs this much to decode a chunk anyway
+        return ChunkCache(slots=1, nbytes=chunk_nbytes)  # HDF5 needs this to decode a chunk anyway
     # Twice the count covers compound types, whose chunks can be larger than numpy's itemsize says.
     count *= 2 if dataset.dtype.names else 1
     total = count * -(-len(dataset) // dataset.chunks[0])
     count = max(count, min(wanted_nbytes // chunk_nbytes, total, MAX_SPARE_CHUNKS))
     # HDF5's hash rounds the number of chunks along each axis up to a power of two.
-    return (count << dataset.ndim) + 1, count * chunk_nbytes
+    return ChunkCache(slots=(count << dataset.ndim) + 1, nbytes=count * chunk_nbytes)
 
 
-def _with_cache(file: h5py.File, key: str, cache: tuple[int, int]) -> h5py.Dataset:
+def _with_cache(file: h5py.File, key: str, cache: ChunkCache) -> h5py.Dataset:
     access = h5py.h5p.create(h5py.h5p.DATASET_ACCESS)
-    access.set_chunk_cache(*cache, 0.0)  # 0: evict the least recently used chunk
+    access.set_chunk_cache(cache.slots, cache.nbytes, 0.0)  # 0: evict the least recently used
     return h5py.Dataset(h5py.h5d.open(file.id, key.encode(), access), readonly=True)
 
 

@@ -27,21 +27,36 @@ def parse_units(text: str) -> object:
     """Return a value that is the same for all spellings of a unit, or None if it is unknown."""
     if re.fullmatch(r"(datetime|timedelta)64\[\w+\]", text):  # of pandas
         return text
-    product, _, origin = re.sub(r"(?i)(deg(rees?)?|°)[ _]?(?=[CFK])", "", text).partition(" since ")
-    date = re.fullmatch(ORIGIN, origin)
-    if origin and not date or re.sub(f"^1|{FACTOR}", "", product):
+    without_degrees = re.sub(r"(?i)(deg(rees?)?|°)[ _]?(?=[CFK])", "", text)
+    product, _, origin = without_degrees.partition(" since ")
+    powers = _parse_product(product)
+    if powers is None:
         return None
-    if re.search(r"(?i)/ *[a-z]+[^/a-z]+[a-z]", product):  # ambiguous, such as kg/m2 s
+    if not origin:
+        return powers, None
+    date = re.fullmatch(ORIGIN, origin)
+    if date is None:
+        return None
+    return powers, [float(number) for number in date.groups("0")]
+
+
+def _parse_product(product: str) -> Counter[str] | None:
+    """Return the power of each symbol in a text such as "kg m-2", or None if it is not certain."""
+    unparsed = re.sub(f"^1|{FACTOR}", "", product)
+    is_ambiguous = re.search(r"(?i)/ *[a-z]+[^/a-z]+[a-z]", product)  # such as kg/m2 s
+    if unparsed or is_ambiguous:
         return None
     powers: Counter[str] = Counter()
     for divided, name, power in re.findall(FACTOR, product):
         singular = re.sub("(?<!u)s$", "", name.lower()) if len(name) > 3 else name
-        if not (symbol := SYMBOLS.get(singular)):
+        if singular not in SYMBOLS:
             return None
-        powers[symbol] += int(power or 1) * (-1 if divided else 1)
-    if powers["C"] and powers.keys() & {"g", "kg"} or powers.get("m") == 0:
-        return None  # a mass of carbon, or a ratio of volumes, which is not one of masses
-    return powers, date and [float(number) for number in date.groups("0")]
+        powers[SYMBOLS[singular]] += int(power or 1) * (-1 if divided else 1)
+    is_carbon_mass = powers["C"] != 0 and ("g" in powers or "kg" in powers)  # C is not Celsius
+    is_volume_ratio = powers.get("m") == 0  # m3/m3, which would otherwise equal kg/kg
+    if is_carbon_mass or is_volume_ratio:
+        return None
+    return powers
 
 
 def find_time_unit(units: str) -> float | None:
