@@ -10,6 +10,14 @@ object, a checkpoint records:
 A run that saved before any `load` has only "start", with the optimizer's default rate, and older
 releases have no record. Then torch's own records serve: `initial_lr`, `base_lrs`, and the settings
 of its schedulers, which are constant. Everything else is unknown.
+
+Where a load has replaced a value of the program, what follows depends on the saved run's first one:
+
+    the same  Training has moved the value, so the loaded one stays.
+    another   The user has changed it. keep_settings=True writes the program's value back. Otherwise
+              the loaded one stays, and by default the object's first load warns.
+    unknown   The loaded value stays. keep_settings=True warns, and writes the program's value back
+              if no optimizer or scheduler can have moved it.
 """
 
 import warnings
@@ -17,7 +25,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.optim import Optimizer
@@ -57,7 +65,15 @@ NOT_REPLAYED = (
 Values = dict[str, Any]
 Notes = dict[str, list[str]]  # the phrases for each warning
 Place = tuple[dict[str, Any], str]  # a value's dict and key
-_last_load = WeakIdKeyDictionary()  # see `Settings.remember`
+_first_loads = WeakIdKeyDictionary()  # a FirstLoad for each optimizer or scheduler
+
+
+class FirstLoad(NamedTuple):
+    """What an optimizer or a scheduler held before its first load, remembered for later ones."""
+
+    state: Values  # a scheduler's state dict, or the options of an optimizer's groups
+    rates: list[Any]  # of the parameter groups
+    start: Values  # by name, the values with which the run began; each load updates them
 
 
 def record(parts: Mapping[str, Any]) -> Values:
@@ -67,8 +83,10 @@ def record(parts: Mapping[str, Any]) -> Values:
 
 def settings_of(parts: Mapping[str, Any]) -> list["Settings"]:
     """Return the current settings of the optimizers and schedulers in the arguments of `load`."""
-    members = enumerate(members_of(parts["optimizer"]))
-    items = {f"optimizer[{n}]" if n else "optimizer": each for n, each in members}
+    items = {}
+    for number, optimizer in enumerate(members_of(parts["optimizer"])):
+        label = f"optimizer[{number}]" if number else "optimizer"
+        items[label] = optimizer
     items["scheduler"] = parts["scheduler"]
     for name, item in parts["state"].items():
         if name.startswith("scheduler["):  # see `with_schedulers`
@@ -105,40 +123,71 @@ def resolve(
 ) -> None:
     """Report or undo what a load has overridden. Without a checkpoint, `records` is None. Local."""
     notes: Notes = {OVERRIDDEN: [], UNRECORDED: [], NOT_REPLAYED: []}
-    schedulers = [each for each in objects if not each.is_optimizer]
     if records is not None:
-        for each in objects:
-            each.compare(records.get(each.label, {}), has_scheduler=bool(schedulers))
-            if keep:
-                each.keep(notes, scheduled=any(x.groups is each.groups for x in schedulers))
-            elif each.is_first:
-                notes[OVERRIDDEN] += each.describe(each.changed)
-        for each in schedulers if keep else ():
-            others = [x for x in objects if x.groups is each.groups and x is not each]
-            _set_rates(each, others, notes)
-    for each in objects:
-        each.remember()
-    for text, phrases in notes.items():
-        if phrases and warns and keep is not False:
-            LOG.warning(text, summarize(phrases))
+        if keep:
+            _undo_overrides(objects, records, notes)
+        else:
+            notes[OVERRIDDEN] = _describe_overrides(objects, records)
+    for settings in objects:
+        settings.remember()
+    if not warns or keep is False:
+        return
+    for warning, phrases in notes.items():
+        if phrases:
+            LOG.warning(warning, summarize(phrases))
+
+
+def _describe_overrides(objects: list["Settings"], records: Values) -> list[str]:
+    """Compare all objects with their records; describe the changes, in an object's first load."""
+    has_scheduler = any(not settings.is_optimizer for settings in objects)
+    phrases = []
+    for settings in objects:
+        settings.compare(records.get(settings.label, {}), has_scheduler=has_scheduler)
+        if settings.is_first:
+            phrases += settings.describe(settings.changed)
+    return phrases
+
+
+def _undo_overrides(objects: list["Settings"], records: Values, notes: Notes) -> None:
+    """Write the program's settings back, then set the rates that follow from its schedules."""
+    schedulers = [settings for settings in objects if not settings.is_optimizer]
+    for settings in objects:
+        settings.compare(records.get(settings.label, {}), has_scheduler=bool(schedulers))
+        is_scheduled = any(scheduler.groups is settings.groups for scheduler in schedulers)
+        settings.keep(notes, scheduled=is_scheduled)
+    for scheduler in schedulers:
+        with_same_groups = [settings for settings in objects if settings.groups is scheduler.groups]
+        others = [settings for settings in with_same_groups if settings is not scheduler]
+        _set_rates(scheduler, others, notes)
 
 
 class Settings:
-    """The settings of one optimizer or scheduler. The program's are those at its first load."""
+    """The settings of one optimizer or scheduler. The program's are those at its first load.
+
+    Create it before a load. After the load, call `compare`, then `keep` if the program's settings
+    are to win, and `remember`. A setting's name is its path, such as ".param_groups[0].lr".
+    """
 
     def __init__(self, label: str, item: Any) -> None:
-        self.label, self.item = label, item
+        self.label = label
+        self.item = item
         self.is_optimizer = not label.startswith("scheduler") and hasattr(item, "param_groups")
-        self.is_first = item not in _last_load
-        self.changed: Values = {}  # by name, the value with which the saved run began
+        self.is_first = item not in _first_loads
+        state = self._read_state()
+        self._current = _values(state)
+        self._default_rate = _plain(getattr(item, "defaults", {}).get("lr"))
+
+        this_load = FirstLoad(state=state, rates=_rates(self.groups), start=self._current)
+        first_load = _first_loads.get(item, this_load)
+        self.state = first_load.state
+        self.rates = first_load.rates
+        self._start = first_load.start
+        self._places = dict(_places(self.state))
+
+        # The results of `compare`, by name.
+        self.changed: Values = {}  # the value with which the saved run began
         self._assumed: Values = {}  # saved values without a record, which `keep` replaces
         self._unknown: Values = {}  # those which an optimizer or a scheduler may have moved
-        state = self._read()
-        self._now = _values(state)
-        first = state, _rates(self.groups), self._now
-        self.state, self.rates, self._start = _last_load.get(item, first)
-        self._places = dict(_places(self.state))
-        self._default_rate = _plain(getattr(item, "defaults", {}).get("lr"))
 
     @property
     def kept(self) -> Values:
@@ -149,39 +198,42 @@ class Settings:
     def record(self) -> Values:
         """What a checkpoint stores."""
         if self.is_first:
-            rates = [name for name in self._now if name.endswith(".lr")]
+            rates = [name for name in self._current if name.endswith(".lr")]
             return {"start": dict.fromkeys(rates, self._default_rate)}
-        saved = {name: self._now[name] for name in self._start if name in self._now}
+        saved = {name: self._current[name] for name in self._start if name in self._current}
         moved = {name: self._start[name] for name in saved if self._start[name] != saved[name]}
         return {"start": moved, "saved": saved}
 
     @property
     def groups(self) -> Any:
+        """The parameter groups of this optimizer, or of the one that this scheduler drives."""
         owner = self.item if self.is_optimizer else getattr(self.item, "optimizer", None)
         return getattr(owner, "param_groups", ())
 
-    def _read(self) -> Values:
+    def _read_state(self) -> Values:
         if self.is_optimizer:
             return {"param_groups": _copy([group_options(group) for group in self.groups])}
         return _scheduler_state(self.item)
 
-    def _own(self, name: str) -> Any:
+    def _program_value(self, name: str) -> Any:
         owner, key = self._places[name]
         return _copy(owner[key])
 
     def compare(self, record: Values, has_scheduler: bool) -> None:
-        """Judge the program's settings. Call it after the load."""
+        """Judge the program's settings against the checkpoint's `record`. Call it after a load."""
         self._start = {}
-        for name, saved in _values(self._read()).items():
+        for name, saved in _values(self._read_state()).items():
             if name not in self._places:
                 continue
-            self._start[name] = own = _plain(self._own(name))
-            if own == saved:  # the load has overridden nothing
+            program_value = _plain(self._program_value(name))
+            self._start[name] = program_value
+            if program_value == saved:  # the load has overridden nothing
                 continue
-            first = self._first_value(name, saved, record)
-            verdict = compare(first, own)
+            first_value = self._find_first_value(name, saved, record)
+            verdict = compare(first_value, program_value)
             if verdict is SettingVerdict.CHANGED:
-                self.changed[name] = self._start[name] = first
+                self.changed[name] = first_value
+                self._start[name] = first_value
             elif verdict is SettingVerdict.UNKNOWN:
                 LOG.info("%s%s has no record; the checkpoint has %r", self.label, name, saved)
                 is_of_other_rank = name in record.get("saved", {})  # only rank 0 would be told
@@ -191,22 +243,38 @@ class Settings:
                 else:
                     self._unknown[name] = saved
 
-    def _first_value(self, name: str, saved: Any, record: Values) -> Any:
+    def _find_first_value(self, name: str, saved: Any, record: Values) -> Any:
         """Return the value with which the saved run began, or NO_RECORD."""
-        (group, key), starts = self._places[name], record.get("start", {})
-        if name in record.get("saved", {}):
-            is_own = record["saved"][name] == saved  # the record is that of rank 0
-            return starts.get(name, saved) if is_own else NO_RECORD
-        if not self.is_optimizer:
-            is_torch = type(self.item).__module__ == LRScheduler.__module__
-            return saved if is_torch or key == "base_lrs" else NO_RECORD
-        own = _plain(group[key])
+        first_values = record.get("start", {})
+        recorded_values = record.get("saved", {})
+        if name in recorded_values:
+            applies_to_this_rank = recorded_values[name] == saved  # the record is that of rank 0
+            return first_values.get(name, saved) if applies_to_this_rank else NO_RECORD
+        if self.is_optimizer:
+            return self._infer_first_option(name, saved, first_values)
+        # The settings of torch's schedulers are constant, and so is any scheduler's `base_lrs`.
+        _, key = self._places[name]
+        is_torch_scheduler = type(self.item).__module__ == LRScheduler.__module__
+        if is_torch_scheduler or key == "base_lrs":
+            return saved
+        return NO_RECORD
+
+    def _infer_first_option(self, name: str, saved: Any, first_values: Values) -> Any:
+        """Return the first value of an optimizer's option that is not among the recorded ones."""
+        program_group, key = self._places[name]
+        program_value = _plain(program_group[key])
+        # The constants that a scheduler has stored in the loaded groups are their own record.
         if key in SCHEDULER_OPTIONS and "initial_lr" in self.groups[0]:
             return saved
-        if key == "lr" and own == self._default_rate:
-            return starts.get(name, NO_RECORD)
-        if key in ("momentum", "betas") and "max_momentum" in group:  # the scheduler sets it
-            return own if key == "momentum" else [own[0], *saved[1:]]
+        # A run that saved before any load has recorded only its default rate.
+        if key == "lr" and program_value == self._default_rate:
+            return first_values.get(name, NO_RECORD)
+        # A cyclic scheduler sets the momentum or the first beta, so these count as unchanged.
+        if "max_momentum" in program_group:
+            if key == "momentum":
+                return program_value
+            if key == "betas":
+                return [program_value[0], *saved[1:]]
         return NO_RECORD
 
     def _only_the_program_sets(self, name: str, has_scheduler: bool) -> bool:
@@ -219,25 +287,38 @@ class Settings:
         """Write the program's values back. A scheduled rate changes in proportion."""
         notes[UNRECORDED] += self.describe(self._assumed, " (using the program's)")
         notes[UNRECORDED] += self.describe(self._unknown, " (using the checkpoint's)")
-        state = {"param_groups": self.groups} if self.is_optimizer else self._read()
+        state = {"param_groups": self.groups} if self.is_optimizer else self._read_state()
         places = dict(_places(state))
-        for name, old in self.kept.items():
-            (target, key), value = places[name], self._own(name)
+        for name, replaced in self.kept.items():
+            owner, key = places[name]
+            value = self._program_value(name)
             self._start[name] = _plain(value)
-            if key == "lr" and "initial_lr" in target:
-                target["initial_lr"] = value
-            scales = key == "lr" and self.is_optimizer and (scheduled or "initial_lr" in target)
-            target[key] = value * (target[key] / old) if scales and old else value
+            if key == "lr":
+                self._keep_rate(owner, value, replaced, scheduled)
+            else:
+                owner[key] = value
         if self.kept and not self.is_optimizer:
             self.item.load_state_dict(state)
 
+    def _keep_rate(self, group: Values, rate: Any, replaced: Any, scheduled: bool) -> None:
+        """Make `rate` the first rate of `group`, in place of `replaced`."""
+        has_initial_rate = "initial_lr" in group
+        if has_initial_rate:
+            group["initial_lr"] = rate
+        follows_schedule = self.is_optimizer and (scheduled or has_initial_rate)
+        if follows_schedule and replaced:  # a first rate of 0 gives no proportion
+            group["lr"] = rate * (group["lr"] / replaced)
+        else:
+            group["lr"] = rate
+
     def remember(self) -> None:
+        """Store the program's settings for this object's later loads and saves."""
         with suppress(TypeError):  # it may not take weak references
-            _last_load[self.item] = self.state, self.rates, self._start
+            _first_loads[self.item] = FirstLoad(self.state, self.rates, self._start)
 
     def describe(self, saved: Values, note: str = "") -> list[str]:
         return [
-            f"{self.label}{name} is {_plain(self._own(name))!r:.60} in the program and "
+            f"{self.label}{name} is {_plain(self._program_value(name))!r:.60} in the program and "
             f"{value!r:.60} in the checkpoint{note}"
             for name, value in saved.items()
             if not name.endswith(".base_lrs")  # it repeats the optimizer's rate
@@ -249,32 +330,51 @@ def _set_rates(scheduler: Settings, others: list[Settings], notes: Notes) -> Non
 
     `others` share its parameter groups. Most schedulers compute each rate from the last, so a
     cosine that has reached 0 would stay there. They are stepped again from their start. A state
-    dict does not show whether a function has changed, so functions are always evaluated. Where one
-    gives only a factor, a changed function looks like a rate set by hand, so the saved rate stays.
+    dict does not show whether a function has changed, so functions are always evaluated.
     """
-    item, saved_rates = scheduler.item, _rates(scheduler.groups)
-    if isinstance(item, ReduceLROnPlateau):
+    if isinstance(scheduler.item, ReduceLROnPlateau):
         return
     if not _can_replay(scheduler, others):
         notes[NOT_REPLAYED] += scheduler.describe(scheduler.kept)
         return
-    is_changed = scheduler.kept or any("lr" in name for each in others for name in each.kept)
-    active = item if is_changed else _active_scheduler(item)
+
+    has_new_rate = any("lr" in name for other in others for name in other.kept)
+    if scheduler.kept or has_new_rate:
+        if type(scheduler.item) is LambdaLR:
+            _assign_rates(scheduler.groups, _evaluate_lambdas(scheduler.item))
+        else:
+            _replay(scheduler)
+        return
+
+    active = _active_scheduler(scheduler.item)
     if type(active) is LambdaLR:
-        pairs = zip(active.base_lrs, active.lr_lambdas, strict=True)
-        _assign_rates(scheduler.groups, [base * f(active.last_epoch) for base, f in pairs])
-    elif is_changed:
-        _replay(scheduler)
+        _assign_rates(scheduler.groups, _evaluate_lambdas(active))
     elif any("lr_lambdas" in name for name, _ in _places(active.state_dict())):
-        saved_state = _copy(item.state_dict())
-        _replay(scheduler)
-        if (rates := _rates(scheduler.groups)) != saved_rates:  # or the loop has set them
-            notes[UNRECORDED].append(
-                f"the rates are {rates} by the program's {scheduler.label} and {saved_rates} in "
-                "the checkpoint (using the checkpoint's)"
-            )
-        item.load_state_dict(saved_state)
-        _assign_rates(scheduler.groups, saved_rates)
+        _check_saved_rates(scheduler, notes)
+
+
+def _evaluate_lambdas(scheduler: LambdaLR) -> list[Any]:
+    pairs = zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
+    return [base_rate * function(scheduler.last_epoch) for base_rate, function in pairs]
+
+
+def _check_saved_rates(scheduler: Settings, notes: Notes) -> None:
+    """Note if a replay of the schedule gives other rates than the saved ones, which stay.
+
+    This is for functions that give only a factor on the last rate. There, a changed function looks
+    like a rate that the training loop has set.
+    """
+    saved_rates = _rates(scheduler.groups)
+    saved_state = _copy(scheduler.item.state_dict())
+    _replay(scheduler)
+    rates = _rates(scheduler.groups)
+    if rates != saved_rates:
+        notes[UNRECORDED].append(
+            f"the rates are {rates} by the program's {scheduler.label} and {saved_rates} in "
+            "the checkpoint (using the checkpoint's)"
+        )
+    scheduler.item.load_state_dict(saved_state)
+    _assign_rates(scheduler.groups, saved_rates)
 
 
 def _can_replay(scheduler: Settings, others: list[Settings]) -> bool:
@@ -287,6 +387,7 @@ def _can_replay(scheduler: Settings, others: list[Settings]) -> bool:
 
 
 def _replay(scheduler: Settings) -> None:
+    """Reset a scheduler to the program's first state, and step it to the loaded position."""
     item = scheduler.item
     count = _position(item.state_dict()) - _position(scheduler.state)
     item.load_state_dict(_copy(scheduler.state))
@@ -320,10 +421,14 @@ def _scheduler_state(scheduler: Any) -> Values:
 
 
 def _position(state: Values) -> int:
-    return int(state["last_epoch"]) if "last_epoch" in state else _position(state["_schedulers"][0])
+    """Return the step count in a scheduler's state. A ChainedScheduler has its first member's."""
+    if "last_epoch" in state:
+        return int(state["last_epoch"])
+    return _position(state["_schedulers"][0])
 
 
 def _places(state: Any, prefix: str = "") -> Iterator[tuple[str, Place]]:
+    """Yield the name and the place of each setting, through nested dicts and lists of dicts."""
     for key, value in state.items():
         if type(value) is list and set(map(type, value)) == {dict}:
             for index, each in enumerate(value):
