@@ -8,9 +8,9 @@ weights, so its result is compared with what was saved.
 import copy
 import inspect
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn import Module
@@ -31,6 +31,36 @@ from mpitrain.utils.subclasses import address_of, drop_caches
 
 # The load logic of these accepts only the names and shapes that they save.
 STRICT = ("torch.nn.modules.", "torch.distributed.", "torch._dynamo.")
+
+
+class LoadTarget(NamedTuple):
+    """The model that a load writes into."""
+
+    state: Mapping[str, Any]  # see `names.model_state`
+    live: set[str]  # see `_live`
+    custom_prefixes: tuple[str, ...]  # of the modules that have load logic of their own
+
+    def reads_in_place(self, name: str) -> bool:
+        """Return whether a saved tensor of the same shape is read straight into this entry."""
+        if dtensors.is_dtensor(self.state.get(name)):
+            return True
+        return name in self.live and not name.startswith(self.custom_prefixes)
+
+
+class Fingerprint(NamedTuple):
+    """Identifies a value of a state dict. Both fields are None if it cannot be read."""
+
+    shape: Any
+    checksum: int | None
+
+
+class AlteredEntry(NamedTuple):
+    """An entry of a state dict that does not hold the saved value after a load."""
+
+    name: str
+    saved: Fingerprint
+    before: Fingerprint  # in the module, before the load
+    after: Fingerprint
 
 
 def check_names(saved: Mapping[str, Any], current: Mapping[str, Any], module: Module) -> None:
@@ -104,48 +134,87 @@ def load_model(
     """Load the model in place. Raises Mismatch, or whatever its own load logic does."""
     document = reader.document("model")
     inner = names.unwrapped(model)
-    custom = _custom_prefixes(inner)
+    custom_prefixes = _custom_prefixes(inner)
     owners = reader.tree("owners") or {}
-    for name, value in names.model_state(model).items():
-        if is_lazy(value) and name in document:
-            value.materialize(decode(document[name], reader.outline).shape)
+    _materialize_lazy(reader, document, model)
     current = names.model_state(model)
-    state = copy.deepcopy(dict(buffers))
-    direct = {}
-    live = _live(current, inner)
-    for name in (name for name in document if name not in buffers):
-        value, saved = current.get(name), document[name]
-        in_place = dtensors.is_dtensor(value) or (name in live and not name.startswith(custom))
-        if in_place and getattr(decode(saved, reader.outline), "shape", None) == value.shape:
-            state[name], direct[name] = value, (value, saved, name)
-        else:
-            state[name] = decode(saved, reader.tensor)
-    share(list(direct.values()), lambda item: _fill(reader, *item), threads)
+    target = LoadTarget(state=current, live=_live(current, inner), custom_prefixes=custom_prefixes)
+
+    state, in_place = _read_state(reader, document, buffers, target)
+    share(in_place, lambda name: _fill(reader, state[name], document[name], name), threads)
     for param in inner.parameters():
         drop_caches(param)
     for name, buffer in names.wrapper_buffers(model).items():
         buffer.copy_(owners.get("wrapper", {}).get(name, buffer))
-    if not custom and state.keys() <= live & direct.keys():
+    is_complete = state.keys() <= target.live.intersection(in_place)
+    if is_complete and not custom_prefixes:
         return
 
+    # The rest goes through the module's own `load_state_dict`.
     def restore(name: str, tensor: torch.Tensor) -> None:
         if name in buffers:
             tensor.copy_(buffers[name])
         else:
             _fill(reader, tensor, document[name], name)
 
-    given = with_callables(renamed(state, inner, owners.get("modules")), inner.state_dict, warns)
-    with verified(inner, given, restore, warns):
-        result = _load_leniently(inner, given)
-        for name in map(names.clean, getattr(result, "missing_keys", ())):
-            if name in current and name not in state:
-                raise Mismatch(f"the model has {name!r}, which is not in the checkpoint")
-        for name in map(names.clean, getattr(result, "unexpected_keys", ())):
-            if name not in current and state.keys() != current.keys():
-                raise Mismatch(f"the checkpoint has {name!r}, which is not in the model")
-            # Not only `live` ones: bitsandbytes saves its scales, but does not load them.
-            if name in live and name in state or _fits(state.get(name), current.get(name)):
-                current[name].detach().copy_(state[name])
+    state_dict = renamed(state, inner, versions=owners.get("modules"))
+    state_dict = with_callables(state_dict, inner.state_dict, warns)
+    with verified(inner, state_dict, restore, warns):
+        result = _load_leniently(inner, state_dict)
+        _check_missing_keys(getattr(result, "missing_keys", ()), state, target)
+        _load_unexpected_keys(getattr(result, "unexpected_keys", ()), state, target)
+
+
+def _materialize_lazy(reader: Reader, document: Any, model: Module) -> None:
+    """Give the model's lazy parameters and buffers their saved shapes."""
+    for name, value in names.model_state(model).items():
+        if is_lazy(value) and name in document:
+            value.materialize(decode(document[name], reader.outline).shape)
+
+
+def _read_state(
+    reader: Reader, document: Any, buffers: Mapping[str, Any], target: LoadTarget
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the saved state, and the names of the entries that the caller must fill.
+
+    These entries are the model's own tensors, and all others are copies. This rank's `buffers`
+    replace those in the document.
+    """
+    state = copy.deepcopy(dict(buffers))
+    in_place = []
+    for name, encoded in document.items():
+        if name in buffers:
+            continue
+        if target.reads_in_place(name) and _has_saved_shape(reader, encoded, target.state[name]):
+            state[name] = target.state[name]
+            in_place.append(name)
+        else:
+            state[name] = decode(encoded, reader.tensor)
+    return state, in_place
+
+
+def _has_saved_shape(reader: Reader, encoded: Any, tensor: torch.Tensor) -> bool:
+    return getattr(decode(encoded, reader.outline), "shape", None) == tensor.shape
+
+
+def _check_missing_keys(keys: Iterable[str], state: Mapping[str, Any], target: LoadTarget) -> None:
+    """Raise Mismatch if the load has missed an entry that the model saves and `state` lacks."""
+    for name in map(names.clean, keys):
+        if name in target.state and name not in state:
+            raise Mismatch(f"the model has {name!r}, which is not in the checkpoint")
+
+
+def _load_unexpected_keys(
+    keys: Iterable[str], state: Mapping[str, Any], target: LoadTarget
+) -> None:
+    """Copy the entries that the model saves but has not loaded; raise Mismatch for foreign ones."""
+    for name in map(names.clean, keys):
+        if name not in target.state and state.keys() != target.state.keys():
+            raise Mismatch(f"the checkpoint has {name!r}, which is not in the model")
+        is_saved_and_live = name in state and name in target.live
+        # Not only `live` ones: bitsandbytes saves its scales, but does not load them.
+        if is_saved_and_live or _fits(state.get(name), target.state.get(name)):
+            target.state[name].detach().copy_(state[name])
 
 
 def _fits(saved: Any, current: Any) -> bool:
@@ -174,49 +243,89 @@ def verified(
     `restore(name, tensor)` writes a saved tensor back, if a parameter was skipped or only
     parameters were changed. Anything else may be a migration, or a cache that was reset.
     """
-    custom, before = _custom_prefixes(module), {}
+    custom_prefixes = _custom_prefixes(module)
+    state_before = {}
     with suppress(Exception):  # it may have no state until it is loaded
-        before = module.state_dict()
-    old, new = (torch_compat.module_metadata(each) or {} for each in (state, before))
-    migrated = tuple(_prefix(name) for name in new if old.get(name, new[name]) != new[name])
-    derived = {name for name in before if torch.is_tensor(before[name])} - _live(before, module)
-    expected = {
-        name: _signature(value)
-        for name, value in state.items()
-        if name in derived or names.clean(name).startswith(custom)
-        if not names.clean(name).startswith(migrated)
-    }
-    initial = {name: _signature(before.get(name)) for name in expected}
-    same_names = state.keys() == before.keys()
+        state_before = module.state_dict()
+    checked = _select_checked(state, module, state_before, custom_prefixes)
+    saved = {name: _fingerprint(value) for name, value in checked.items()}
+    before = {name: _fingerprint(state_before.get(name)) for name in checked}
+    has_same_names = state.keys() == state_before.keys()
+
     yield
-    after = module.state_dict()
-    result = {name: _signature(after.get(name)) for name in expected}
-    changed = [name for name in expected if result[name] != expected[name]]
-    parameters = set(map(_address, module.parameters()))
-    restorable = same_names and _live(after, module).issuperset(changed)
-    if restorable := restorable and all(result[x][0] == expected[x][0] for x in changed):
-        skipped = all(result[name] == initial[name] for name in changed)
-        restorable = (any if skipped else all)(_address(after[x]) in parameters for x in changed)
-    for name in changed if restorable else ():
-        restore(names.clean(name), after[name].detach())
-    if changed and warns:
+
+    state_after = module.state_dict()
+    altered = []
+    for name in saved:
+        after = _fingerprint(state_after.get(name))
+        if after != saved[name]:
+            altered.append(AlteredEntry(name, saved=saved[name], before=before[name], after=after))
+    if not altered:
+        return
+    restores = has_same_names and _should_restore(altered, module, state_after)
+    if restores:
+        for entry in altered:
+            restore(names.clean(entry.name), state_after[entry.name].detach())
+    if warns:
         LOG.warning(
             "load_state_dict or a hook of %s has dropped or changed the saved %r (entries in all: "
             "%d), %s. Convert pretrained weights elsewhere; for a migration, raise the module's "
             "_version",
             type(module).__name__,
-            changed[0],
-            len(changed),
-            "so the saved values were put back" if restorable else "and its result is kept",
+            altered[0].name,
+            len(altered),
+            "so the saved values were put back" if restores else "and its result is kept",
         )
 
 
-def _signature(value: Any) -> tuple[Any, int | None]:
+def _select_checked(
+    state: Any, module: Module, current: Any, custom_prefixes: tuple[str, ...]
+) -> dict[str, Any]:
+    """Return the entries of `state` that a load might not reproduce. current: The module's state.
+
+    They belong to a module with load logic of its own, or are tensors that `state_dict` computes.
+    A module whose version has changed is exempt, because it may migrate its state.
+    """
+    saved_versions = torch_compat.module_metadata(state) or {}
+    versions = torch_compat.module_metadata(current) or {}
+    migrated_prefixes = tuple(
+        _prefix(name)
+        for name, version in versions.items()
+        if saved_versions.get(name, version) != version
+    )
+    tensor_names = {name for name in current if torch.is_tensor(current[name])}
+    computed = tensor_names - _live(current, module)
+    checked = {}
+    for name, value in state.items():
+        may_change = name in computed or names.clean(name).startswith(custom_prefixes)
+        if may_change and not names.clean(name).startswith(migrated_prefixes):
+            checked[name] = value
+    return checked
+
+
+def _should_restore(altered: list[AlteredEntry], module: Module, current: Any) -> bool:
+    """Return whether to write the saved values over the load's. current: The module's state.
+
+    Each entry must be a tensor of the module itself, with the saved shape. If the load has skipped
+    them all, one of them must be a parameter. If it has changed any, all must be.
+    """
+    live = _live(current, module)
+    if not all(entry.name in live for entry in altered):
+        return False
+    if not all(entry.after.shape == entry.saved.shape for entry in altered):
+        return False
+    parameters = set(map(_address, module.parameters()))
+    is_parameter = [_address(current[entry.name]) in parameters for entry in altered]
+    were_skipped = all(entry.after == entry.before for entry in altered)
+    return any(is_parameter) if were_skipped else all(is_parameter)
+
+
+def _fingerprint(value: Any) -> Fingerprint:
     try:
         local = dtensors.local_tensor(value) if dtensors.is_dtensor(value) else value
-        return getattr(value, "shape", None), checksum(without_callables(local))
+        return Fingerprint(getattr(value, "shape", None), checksum(without_callables(local)))
     except (ValueError, RuntimeError):  # lazy, on the meta device, or nothing that could be saved
-        return None, None
+        return Fingerprint(shape=None, checksum=None)
 
 
 def _live(state: Mapping[str, Any], module: Module) -> set[str]:
