@@ -7,7 +7,7 @@ and every byte only if the samples differ. Buffers and other parameters are comp
 
 import zlib
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -16,7 +16,7 @@ from mpitrain.checkpoint.agree import on_all
 from mpitrain.checkpoint.contents import dtensors, per_rank
 from mpitrain.checkpoint.contents.names import clean, unwrapped
 from mpitrain.checkpoint.format import bulk
-from mpitrain.checkpoint.format.layout import BLOCK, Entry, quoted
+from mpitrain.checkpoint.format.layout import BLOCK, quoted
 from mpitrain.checkpoint.format.rawbytes import bytes_of
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Disagreement, SaveFailed
@@ -29,34 +29,70 @@ from mpitrain.utils.subclasses import data_of, is_quantized, plain_values
 WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
 RUNS, RUN_LENGTH = 64, 16  # the sample of a tensor: evenly spaced runs of so many elements
 REPLICAS = "replicas"  # marks the group of one shard of HSDP
+SUBMESH = "submesh"  # marks the group of one shard on a mesh that has only some of the ranks
 PASS_METHOD = "with a synchronizer, pass state={'method': method}"
+
+
+class ShardGroup(NamedTuple):
+    """The key of the DTensor shards that ranks with the same key should hold alike."""
+
+    kind: str  # REPLICAS or SUBMESH
+    first_path: str  # of the first tensor on the mesh; it stands for the mesh on all ranks
+    position: str  # of the shards in the mesh
 
 
 def samples(state: Any, size: int, parts: Mapping[str, Any]) -> dict[Any, int]:
     """Return a checksum for each group of tensors that other ranks should hold too. Local."""
     if size == 1:
         return {}
+    pairs = zip(state.entries, state.sources, strict=True)
+    weights = {id(tensor) for entry, tensor in pairs if entry.path.startswith("/model/")}
+    whole = _find_unsampled(state, _kept_equal(parts["model"], parts["optimizer"], size))
+    groups = _group_tensors(state, size)
+    return {group: _sample(values, weights, whole) for group, values in groups.items()}
+
+
+def _group_tensors(state: Any, size: int) -> dict[Any, list[Any]]:
+    """Return the values that other ranks should hold too, under these keys:
+
+    - "replicated": the tensors of which the save takes one copy
+    - "buffers", or one of `per_rank.STATISTICS`: the model's buffers
+    - a ShardGroup: this rank's shards on one mesh
+    """
     groups: dict[Any, list[Any]] = {"replicated": [], "buffers": []}
     for name, value in state.buffers.items():
         groups.setdefault(_group_of(name), []).append(value)
-    weights, whole = set(), {id(x) for buffer in state.buffers.values() for x in data_of(buffer)}
-    kept_equal = _kept_equal(parts["model"], parts["optimizer"], size)
-    first_paths: dict[Any, str] = {}
+    first_paths: dict[Any, str] = {}  # by mesh
     for entry, tensor in zip(state.entries, state.sources, strict=True):
-        if entry.path.startswith("/model/"):
-            weights.add(id(tensor))
         if entry.held == "all":
             groups["replicated"].append(tensor)
+        elif entry.held == "shards":
+            first_path = first_paths.setdefault(tensor.device_mesh, entry.path)
+            group = _find_shard_group(tensor, first_path, size)
+            if group is not None:
+                groups.setdefault(group, []).append(dtensors.local_tensor(tensor))
+    return groups
+
+
+def _find_shard_group(tensor: Any, first_path: str, size: int) -> ShardGroup | None:
+    """Return the group of a DTensor's shard; None on a one-dimensional mesh of all ranks."""
+    mesh = tensor.device_mesh
+    if mesh.size() < size:
+        return ShardGroup(SUBMESH, first_path, position=str(mesh.get_coordinate()))
+    if mesh.ndim > 1:
+        return ShardGroup(REPLICAS, first_path, position=str(shard_position(tensor)))
+    return None
+
+
+def _find_unsampled(state: Any, kept_equal: set[str]) -> set[int]:
+    """Return the ids of the tensors to compare whole: buffers, and what nothing keeps equal."""
+    ids = {id(tensor) for buffer in state.buffers.values() for tensor in data_of(buffer)}
+    for entry, tensor in zip(state.entries, state.sources, strict=True):
+        if entry.held == "all":
             _, part, name, *_ = entry.path.split("/")
             if part != "state" and name not in kept_equal:  # a method has averaged its state
-                whole.add(id(tensor))
-        elif entry.held == "shards" and (mesh := tensor.device_mesh).size() < size:
-            place = first_paths.setdefault(mesh, entry.path), str(mesh.get_coordinate())
-            groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
-        elif entry.held == "shards" and mesh.ndim > 1:
-            place = REPLICAS, f"{first_paths.setdefault(mesh, entry.path)} {shard_position(tensor)}"
-            groups.setdefault(place, []).append(dtensors.local_tensor(tensor))
-    return {group: _sample(values, weights, whole) for group, values in groups.items()}
+                ids.add(id(tensor))
+    return ids
 
 
 def _kept_equal(model: Any, optimizer: Any, size: int) -> set[str]:
@@ -81,37 +117,69 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
 
     sampled: The `samples` of all ranks.
     """
-    first: dict[Any, int] = {}
-    groups = {key for own in sampled for key in own if first.setdefault(key, own[key]) != own[key]}
-    shards = {group for group in groups if group[0] == REPLICAS}
-    if shards and comm.rank == 0:  # not an error: a mixture is better than no checkpoint
+    groups = _find_differing_groups(sampled)
+    _check_shards(groups, warns=comm.rank == 0)
+    paths = _separate_replicated(comm, state) if "replicated" in groups else []
+    _separate_buffers(comm, state, groups)
+    return paths
+
+
+def _find_differing_groups(sampled: list[dict[Any, int]]) -> set[Any]:
+    """Return the groups whose checksum is not the same on all ranks that have them."""
+    checksums: dict[Any, set[int]] = {}
+    for rank_samples in sampled:
+        for group, value in rank_samples.items():
+            checksums.setdefault(group, set()).add(value)
+    return {group for group, values in checksums.items() if len(values) > 1}
+
+
+def _check_shards(differing_groups: set[Any], warns: bool) -> None:
+    """Report DTensors that differ, which cannot be saved per rank. Raises Disagreement."""
+    shards = [group for group in differing_groups if isinstance(group, ShardGroup)]
+    replicas_differ = any(group.kind == REPLICAS for group in shards)
+    if replicas_differ and warns:  # not an error: a mixture is better than no checkpoint
         log_result(
             LOG, "the replicas differ, so this checkpoint mixes their values; %s", PASS_METHOD
         )
-    if meshes := groups - shards - {"replicated", "buffers", *per_rank.STATISTICS}:
+    submesh_paths = [group.first_path for group in shards if group.kind == SUBMESH]
+    if submesh_paths:
         raise Disagreement(
-            f"the DTensors on the mesh of {min(meshes)[0]} differ from those of the same names on "
-            "another mesh; give each stage or group of experts its own directory and comm, "
+            f"the DTensors on the mesh of {min(submesh_paths)} differ from those of the same names "
+            "on another mesh; give each stage or group of experts its own directory and comm, "
             f"or {PASS_METHOD}"
         )
+
+
+def _separate_replicated(comm: Any, state: Any) -> list[str]:
+    """Give each replicated tensor that differs a row per rank; return their paths. Collective.
+
+    The tensor's own path then holds the values of rank 0.
+    """
+    tensors = {n: state.sources[n] for n, entry in enumerate(state.entries) if entry.held == "all"}
     paths = []
-    if "replicated" in groups:
-        held = {k: state.sources[k] for k, entry in enumerate(state.entries) if entry.held == "all"}
-        for number in _compare(comm, held):
-            path, dtype, shape, itemsize, _ = state.entries[number]
-            rows = Entry(per_rank.TENSORS + path, dtype, (comm.size, *shape), itemsize, "rows")
-            state.entries[number] = state.entries[number]._replace(held="root")
-            state.entries.insert(state.shared, rows)
-            state.sources.insert(state.shared, held[number])
-            paths.append(path)
-    names = set(_compare(comm, state.buffers) if "buffers" in groups else ())
-    if statistics := groups.intersection(per_rank.STATISTICS):  # cheaper to save than to compare
-        names |= {name for name in state.buffers if _group_of(name) in statistics}
-    if names or statistics:
-        own = {name: value for name, value in state.buffers.items() if name in names}
-        row = per_rank.Row(own, "/model")
-        state.add_rows(per_rank.BUFFERS, row, comm.all_gather_object(row.nbytes))
+    for number in _compare(comm, tensors):
+        entry = state.entries[number]
+        rows = entry._replace(
+            path=per_rank.TENSORS + entry.path, shape=(comm.size, *entry.shape), held="rows"
+        )
+        state.entries[number] = entry._replace(held="root")
+        state.entries.insert(state.shared, rows)
+        state.sources.insert(state.shared, tensors[number])
+        paths.append(entry.path)
     return paths
+
+
+def _separate_buffers(comm: Any, state: Any, differing_groups: set[Any]) -> None:
+    """Add a row per rank with the buffers that differ, if any do. Collective."""
+    names = set()
+    if "buffers" in differing_groups:
+        names.update(_compare(comm, state.buffers))
+    statistics = differing_groups.intersection(per_rank.STATISTICS)  # cheaper saved than compared
+    names.update(name for name in state.buffers if _group_of(name) in statistics)
+    if names or statistics:
+        buffers = {name: value for name, value in state.buffers.items() if name in names}
+        row = per_rank.Row(buffers, "/model")
+        state.add_rows(per_rank.BUFFERS, row, comm.all_gather_object(row.nbytes))
 
 
 def report(paths: list[str], parts: Mapping[str, Any], size: int) -> bool:
