@@ -77,7 +77,10 @@ class Snapshot:
     """
 
     def __init__(self, comm: Any, channel: Any, directory: SnapshotDirectory, name: Name) -> None:
-        self._comm, self._channel, self._directory, self._name = comm, channel, directory, name
+        self._comm = comm
+        self._channel = channel
+        self._directory = directory
+        self._name = name
         self._nodes = ranks_by_node(comm)
         self.file_name = file_name(name.step)
         self._copy: NodeFile | None = None
@@ -114,7 +117,8 @@ class Snapshot:
         Raises:
             SaveFailed: A node cannot store what it lacks.
         """
-        comm, directory = self._comm, self._directory
+        comm = self._comm
+        directory = self._directory
         missing = on_all(
             comm, lambda: numpy.flatnonzero(self._needed(parts) & ~self._held), Mismatch
         )
@@ -147,7 +151,9 @@ class Snapshot:
 
     def save(self, directory: Any, check: Callable[[str], None]) -> job.Job:
         """Write it into the shared `directory`, through rank 0. check: see `job.publish`."""
-        comm, blocks, step = self._comm, self._blocks, self._name.step
+        comm = self._comm
+        blocks = self._blocks
+        step = self._name.step
         wanted = {0: comm.broadcast_object(numpy.flatnonzero(~self._held))}
         holders = self._holders(wanted)
         temporary = on_root(comm, lambda: directory.temporary(step), SaveFailed)
@@ -174,29 +180,40 @@ class Snapshot:
 
     def _needed(self, parts: dict[str, Any]) -> Any:
         """Return a mask of the blocks that this rank reads; whole datasets count for one a node."""
-        comm, blocks, model = self._comm, self._blocks, parts["model"]
-        saved, needed = blocks.task.size, numpy.zeros(blocks.count, bool)
+        model = parts["model"]
         state = names.model_state(model) if dtensors.is_sharded(model) else {}
         sharded = {quoted(name): x for name, x in state.items() if dtensors.is_dtensor(x)}
-        for number, entry in enumerate(blocks.entries):
-            _, part, name, *slot = entry.path.split("/") + [""] * (entry.path.count("/") < 2)
-            trained = part in ("model", "optimizer")
-            tensor = sharded.get(name) if trained and len(slot) == (part == "optimizer") else None
-            is_averaged = entry.path.startswith(communication.FOLDER) and comm.size != saved
-            if trained and parts[part] is None:
+        needed = numpy.zeros(self._blocks.count, bool)
+        for number, entry in enumerate(self._blocks.entries):
+            part = entry.path.split("/")[1]
+            if part in ("model", "optimizer") and parts[part] is None:
                 continue
-            if entry.held == "rows" and not is_averaged:
-                lo = comm.rank % saved * entry.row_nbytes
-                hi = lo + entry.row_nbytes
-            elif tensor is not None and tuple(tensor.shape) == entry.shape:
-                bounds = dtensors.shard_box(tensor, repr(name)).bounds(dtensors.shape_of(tensor))
-                lo, hi = bounds.start * entry.itemsize, bounds.stop * entry.itemsize
-            else:
-                lo, hi = 0, 0 if comm.local_rank else entry.nbytes
+            lo, hi = self._needed_bytes(entry, sharded)
             if lo < hi:
-                numbers = blocks.numbers(Span(number, lo, hi))
+                numbers = self._blocks.numbers(Span(number, lo, hi))
                 needed[numbers.start : numbers.stop] = True
         return needed
+
+    def _needed_bytes(self, entry: Entry, sharded: dict[str, Any]) -> tuple[int, int]:
+        """Return the start and the end of this rank's bytes of a dataset.
+
+        That is its row, or the range that holds its shard. A dataset that every rank reads whole
+        is fetched by the first rank of each node. sharded: The model's DTensors, by quoted name.
+        """
+        comm = self._comm
+        saved_size = self._blocks.task.size
+        is_averaged = entry.path.startswith(communication.FOLDER) and comm.size != saved_size
+        if entry.held == "rows" and not is_averaged:
+            start = (comm.rank % saved_size) * entry.row_nbytes
+            return start, start + entry.row_nbytes
+        name = _find_tensor_name(entry.path)
+        if name in sharded and tuple(sharded[name].shape) == entry.shape:
+            tensor = sharded[name]
+            bounds = dtensors.shard_box(tensor, repr(name)).bounds(dtensors.shape_of(tensor))
+            return bounds.start * entry.itemsize, bounds.stop * entry.itemsize
+        if comm.local_rank == 0:
+            return 0, entry.nbytes
+        return 0, 0
 
     def _holders(self, wanted: dict[int, Any]) -> Any:
         """Return a rank that can send each block, or -1 for one that nobody wants."""
@@ -216,7 +233,8 @@ class Snapshot:
             return None
         if self._copy is not None:
             return self._copy.offsets
-        directory, step = self._directory, self._name.step
+        directory = self._directory
+        step = self._name.step
         directory.claim()
         older = [name for name in map(parse, self._files) if name is not None and name.step < step]
         directory.remove({*self._files} - {str(max(older, default=None))})
@@ -249,7 +267,8 @@ class Snapshot:
                 for span in blocks.spans(own):
                     target.write(span, source.read(span))
             for distance in sorted(distances):
-                to, sender = (comm.rank + distance) % comm.size, (comm.rank - distance) % comm.size
+                to = (comm.rank + distance) % comm.size
+                sender = (comm.rank - distance) % comm.size
                 outgoing = Stream(to, between(comm.rank, to))
                 incoming = Stream(sender, between(sender, comm.rank))
                 transfer(comm, self._channel, outgoing, source.read, incoming, target.write)
@@ -289,3 +308,11 @@ def _task_of(index: Index) -> job.Job:
         for stored in index.datasets.values()
     )
     return job.Job("", "", "", "shared", index.step, 0, index.world_size, index.block, entries)
+
+
+def _find_tensor_name(path: str) -> str | None:
+    """Return NAME of the path /model/NAME or /optimizer/NAME/SLOT; None for any other."""
+    match path.split("/"):
+        case [_, "model", name] | [_, "optimizer", name, _]:
+            return name
+    return None

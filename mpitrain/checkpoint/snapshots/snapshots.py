@@ -69,7 +69,10 @@ class Snapshots:
         wait: Callable[[], None],
         foreign: Callable[[], set[str]],
     ) -> None:
-        self._comm, self._shared, self._pruner, self._foreign = comm, shared, pruner, foreign
+        self._comm = comm
+        self._shared = shared
+        self._pruner = pruner
+        self._foreign = foreign
         self._finish = finish
         self._wait = wait
         self._pid = os.getpid()
@@ -152,8 +155,10 @@ class Snapshots:
     def begin_load(self) -> None:
         """List the snapshots that `load_newer` tries."""
         self._open()
-        self._candidates, self._notes = self._list(self._comm, ()), []
-        self._token, self._is_recorded = self._new_token(), False
+        self._candidates = self._list(self._comm, ())
+        self._notes = []
+        self._token = self._new_token()
+        self._is_recorded = False
         self._loaded = self._newest = None
         self._saved = -1
 
@@ -239,11 +244,7 @@ class Snapshots:
 
     def _close_or_keep(self, comm: Any, finish: Callable[[], None]) -> None:
         """Call `finish` and `_close`. If either fails, keep the snapshots and fail the launch."""
-        # Mark first: the first rank that fails ends all. Of two nodes, rank 0's has every block.
-        is_needed = comm is self._comm or self._comm.rank == 0 or self._comm.node_count > 2
-        is_first = self._comm.local_rank == 0
-        if is_needed and is_first and self._is_unsaved() and not fence.is_superseded():
-            self._directory.mark_unsaved()
+        self._mark_if_unsaved(comm)  # first, because the first rank that fails ends all
         try:
             finish()
             self._close(comm)
@@ -262,33 +263,60 @@ class Snapshots:
                 outcome.record(run_dir, outcome.Outcome(outcome.FAILED, text))
             raise SaveFailed(text) from error
 
+    def _mark_if_unsaved(self, comm: Any) -> None:
+        """Mark this node's directory if an unsaved snapshot needs the blocks in it."""
+        if self._comm.local_rank != 0 or not self._is_unsaved():
+            return
+        is_alone = comm is not self._comm
+        # Of two nodes, rank 0's has every block.
+        is_spare_copy = is_alone and self._comm.rank != 0 and self._comm.node_count <= 2
+        if not is_spare_copy and not fence.is_superseded():
+            self._directory.mark_unsaved()
+
     def _close(self, comm: Any) -> None:
-        """Do what `close` does, with the ranks of `comm`: all, or this one alone."""
-        if comm is not self._comm and self._comm.local_rank:
+        """Do what `close` does, with the ranks of `comm`: all, or this one alone.
+
+        Alone, only the first rank of each node acts, and only rank 0 saves.
+        """
+        is_alone = comm is not self._comm
+        if is_alone and self._comm.local_rank != 0:
             return
         files = self._directory.names() if comm.local_rank == 0 else []
         names = self._list(comm, (self._token,))
-        ignored = self._damaged | self._foreign() if self._comm.rank == 0 else self._damaged
-        saved = on_root(comm, lambda: self._newest_shared(ignored), Unreadable)
+        saved_step = self._find_saved_step(comm)
         if on_root(comm, fence.is_superseded, SaveFailed):
             return
-        for name in (name for name in names if name.step > saved):
-            if comm is not self._comm and self._comm.rank:
-                return  # rank 0 may not have saved it yet
+        unsaved = [name for name in names if name.step > saved_step]
+        if unsaved and is_alone and self._comm.rank != 0:
+            return  # rank 0 may not have saved it yet
+        self._save_first_intact(comm, unsaved)
+        if comm.local_rank == 0:
+            self._directory.remove_all(files)
+        self._newest = None
+        self._loaded = None
+
+    def _find_saved_step(self, comm: Any) -> int:
+        """Return the step of the newest checkpoint that stands for a snapshot. Collective."""
+        ignored = self._damaged
+        if self._comm.rank == 0:
+            ignored = ignored | self._foreign()
+        return on_root(comm, lambda: self._newest_shared(ignored), Unreadable)
+
+    def _save_first_intact(self, comm: Any, names: list[Name]) -> None:
+        """Save the first of these snapshots that is not damaged. Collective."""
+        for name in names:
             try:
                 self._save(Snapshot(comm, self._channel, self._directory, name))
-                break
+                return
             except Damaged as error:
-                if comm.size < self._comm.size and self._comm.node_count > 1:
+                lacks_other_nodes = comm.size < self._comm.size and self._comm.node_count > 1
+                if lacks_other_nodes:
                     raise SaveFailed(
                         f"the snapshot of step {name.step} is newer than the last checkpoint, and "
                         "saving it needs other nodes; call close() while the ranks can communicate"
                     ) from error
                 if comm.rank == 0:
                     LOG.warning("the snapshot of step %d cannot be saved: %s", name.step, error)
-        if comm.local_rank == 0:
-            self._directory.remove_all(files)
-        self._newest = self._loaded = None
 
     def _can_communicate(self) -> bool:
         if isinstance(self._comm, ProcessGroupComm):
@@ -334,7 +362,8 @@ class Snapshots:
 
     def _save(self, snapshot: Snapshot) -> str:
         """Write `snapshot` into the shared directory, and return its path there."""
-        begun, name = time.monotonic(), snapshot.file_name
+        begun = time.monotonic()
+        name = snapshot.file_name
         task = snapshot.save(self._shared, lambda path: self._pruner.before_commit(path, name))
         if self._comm.rank == 0:
             self._pruner.after_commit(name, task.step, task.size, time.monotonic() - begun)
