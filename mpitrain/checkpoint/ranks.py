@@ -14,9 +14,13 @@ def find(comm: Any, together: bool = False) -> Any:
 
     together: All ranks of torchrun take part. Alone, each node could load another step.
     """
-    if comm is None and together and launch.by_torchrun() and launch.torchrun_size() > 1:
+    if comm is None and together and _torchrun_has_other_ranks():
         comm = ranks.resolve(None) or comm_of()
     return ranks.find(comm)
+
+
+def _torchrun_has_other_ranks() -> bool:
+    return launch.by_torchrun() and launch.torchrun_size() > 1
 
 
 def torch_size() -> int:

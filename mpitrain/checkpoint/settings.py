@@ -119,19 +119,28 @@ def options_of(optimizers: Sequence[Any]) -> dict[str, Any]:
 
 
 def plain(value: Any, parents: tuple[Any, ...] = ()) -> Any:
-    """Return `value` as JSON. Subclasses are read by the methods of their built-in base."""
-    kind, nested = type(value), partial(plain, parents=(*parents, value))
-    unresolved = kind is str and "${" in value and any(map(_is_omegaconf, parents))
-    if unresolved or any(value is parent for parent in parents):
+    """Return `value` as JSON. Subclasses are read by the methods of their built-in base.
+
+    Numbers, strings and containers keep their form, and arrays become digests. Any other object
+    gives its class, with a value if `_content` knows one. `parents` are the enclosing values.
+    """
+    kind = type(value)
+    is_cycle = any(value is parent for parent in parents)
+    if is_cycle or _is_interpolation(value, parents):
         return {CLASS: kind.__name__}
+    nested = partial(plain, parents=(*parents, value))
+
     if value is None or kind in (bool, int, str):
         return value
     if issubclass(kind, float):
         return float.__float__(value) if math.isfinite(value) else float.__repr__(value)
     if issubclass(kind, enum.Enum):
         return nested(value._value_)
-    if issubclass(kind, numpy.generic) and not isinstance(item := value.item(), numpy.generic):
-        return nested(item)
+    if issubclass(kind, numpy.generic):
+        number = value.item()
+        if not isinstance(number, numpy.generic):  # Python has no type for a long double
+            return nested(number)
+
     if issubclass(kind, dict):
         return {str(nested(key)): nested(item) for key, item in dict.items(value)}
     for base in (list, tuple):
@@ -140,13 +149,31 @@ def plain(value: Any, parents: tuple[Any, ...] = ()) -> Any:
     if dataclasses.is_dataclass(kind):
         names = [field.name for field in dataclasses.fields(kind) if field.init]
         return {kind.__name__: {name: nested(attribute(value, name)) for name in names}}
-    if kind in (torch.Tensor, torch.nn.Parameter) and value.layout == torch.strided:
-        if not (value.is_meta or value.is_quantized):
-            return digest(value.detach().cpu().flatten().clone().view(torch.uint8).numpy())
-    elif kind is bytes or (kind is numpy.ndarray and not value.dtype.hasobject):
-        return digest(numpy.asarray(value).tobytes())
+
+    data = _array_bytes(value)
+    if data is not None:
+        return digest(data)
     content = _content(value)
-    return {CLASS: kind.__name__} | ({} if content is None else {"value": nested(content)})
+    if content is None:
+        return {CLASS: kind.__name__}
+    return {CLASS: kind.__name__, "value": nested(content)}
+
+
+def _is_interpolation(value: Any, parents: tuple[Any, ...]) -> bool:
+    """Return whether `value` is an unresolved "${...}" of OmegaConf."""
+    return type(value) is str and "${" in value and any(map(_is_omegaconf, parents))
+
+
+def _array_bytes(value: Any) -> Any:
+    """Return the data of an ordinary tensor, an array without objects, or bytes; else None."""
+    kind = type(value)
+    if kind in (torch.Tensor, torch.nn.Parameter):
+        if value.layout != torch.strided or value.is_meta or value.is_quantized:
+            return None
+        return value.detach().cpu().flatten().clone().view(torch.uint8).numpy()
+    if kind is bytes or (kind is numpy.ndarray and not value.dtype.hasobject):
+        return numpy.asarray(value).tobytes()
+    return None
 
 
 def _content(value: Any) -> Any:
@@ -162,7 +189,9 @@ def _content(value: Any) -> Any:
         return value.func, value.args, value.keywords
     if issubclass(kind, (type, FunctionType, BuiltinFunctionType)):
         return None if "<" in value.__qualname__ else value.__qualname__  # a lambda or a closure
-    return sys.modules["omegaconf"].OmegaConf.to_container(value) if _is_omegaconf(value) else None
+    if _is_omegaconf(value):
+        return sys.modules["omegaconf"].OmegaConf.to_container(value)
+    return None
 
 
 def _is_omegaconf(value: Any) -> bool:

@@ -183,7 +183,10 @@ def empty_slot(param: Any, slot: str, saved: Tensor, current: object) -> Tensor 
         saved: A tensor of the stored shape and dtype.
         current: What the optimizer holds in this slot, if anything.
     """
-    if not is_dtensor(param) or (not saved.ndim and (param.ndim or slot in SCALAR_SLOTS)):
+    if not is_dtensor(param):
+        return None
+    # A scalar, such as the step count, is plain. For a scalar parameter, only the name tells.
+    if saved.ndim == 0 and (param.ndim > 0 or slot in SCALAR_SLOTS):
         return None
     is_plain = is_dtensor(current) and not is_wrapper(shard_of(current))
     if isinstance(current, Tensor) and is_plain and current.shape == saved.shape:

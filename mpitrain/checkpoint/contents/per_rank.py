@@ -97,33 +97,53 @@ def set_state(item: Any, state: Any) -> None:
 
 
 def _assign(old: Any, new: Any, seen: set[int]) -> Any:
-    """Copy `new` into `old` where possible, so that aliases see it. Return the one to keep."""
+    """Copy `new` into `old` where possible, so that aliases see it. Return the one to keep.
+
+    Dicts, lists, deques and tensors can be overwritten. `seen` has the ids of the old objects that
+    were visited: one that the program holds in two places takes only the first saved value.
+    """
     if id(old) in seen or old is new:
         return new
     seen.add(id(old))
-    if type(new) not in (dict, list, torch.Tensor):  # older files have no other types
+    # Older files have only these three types, which therefore also load into their subclasses.
+    if type(new) not in (dict, list, torch.Tensor):
         if type(old) is not type(new):
             return new
-        if isinstance(new, (dict, list)) and getattr(new, "__dict__", new) is not new:
+        if _is_container_with_attributes(new):
             vars(old).update(vars(new))
+
     if isinstance(old, dict) and isinstance(new, dict):
         items = {key: _assign(old.get(key), value, seen) for key, value in new.items()}
         old.clear()
         for key, value in items.items():  # update() of a Counter would add
             old[key] = value
-    elif isinstance(old, list) and isinstance(new, list):
-        old[:] = [_assign(a, b, seen) for a, b in zip(old, new, strict=False)] + new[len(old) :]
-    elif isinstance(old, deque) and isinstance(new, deque):
+        return old
+    if isinstance(old, list) and isinstance(new, list):
+        common = [_assign(a, b, seen) for a, b in zip(old, new, strict=False)]
+        old[:] = common + new[len(old) :]
+        return old
+    if isinstance(old, deque) and isinstance(new, deque):
         deque.__init__(old, new, new.maxlen)
-    elif is_quantized(old) or is_quantized(new):  # a copy might round
-        return new
-    elif torch.is_tensor(old) and torch.is_tensor(new) and old.requires_grad == new.requires_grad:
-        if not old.is_contiguous() or (old.shape, old.dtype) != (new.shape, new.dtype):
-            return new
+        return old
+    if _can_overwrite_tensor(old, new):
         old.detach().copy_(new.detach())
-    else:
-        return new
-    return old
+        return old
+    return new
+
+
+def _is_container_with_attributes(value: Any) -> bool:
+    """Return whether `value` is a dict or a list with a `__dict__` other than itself."""
+    return isinstance(value, (dict, list)) and getattr(value, "__dict__", value) is not value
+
+
+def _can_overwrite_tensor(old: Any, new: Any) -> bool:
+    if is_quantized(old) or is_quantized(new):  # a copy might round
+        return False
+    if not (torch.is_tensor(old) and torch.is_tensor(new)):
+        return False
+    if old.requires_grad != new.requires_grad:
+        return False
+    return old.is_contiguous() and old.shape == new.shape and old.dtype == new.dtype
 
 
 class Row:

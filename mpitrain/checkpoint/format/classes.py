@@ -31,60 +31,99 @@ def missing_factory() -> NoReturn:
 
 
 def describe(value: Any) -> dict[str, Any] | None:
-    """Return what `rebuild` needs, or None if `value` is of none of the BASES."""
+    """Return what `rebuild` needs, or None if `value` is of none of the BASES.
+
+    The result has the names of its "base" and its "class", and its contents as "value". A numpy
+    scalar adds its "dtype". Other values but enums add the keys of `_describe_container`, and their
+    "attributes" if they have any: a dict, or "items" if the value is its own `__dict__`.
+    """
     base = next((cls for cls in BASES.values() if isinstance(value, cls)), None)
     if base is None:
         return None
-    found = {"base": base.__name__, "class": name_of(type(value))}
+    description = {"base": base.__name__, "class": name_of(type(value))}
     if base is Enum:
-        return found | {"value": value.value}
+        return description | {"value": value.value}
     if base is numpy.generic:
-        return found | {"value": value.item(), "dtype": value.dtype.str}
+        return description | {"value": value.item(), "dtype": value.dtype.str}
+
+    description |= _describe_container(value, base)
+    attributes = getattr(value, "__dict__", None)
+    if attributes is value:
+        description["attributes"] = "items"
+    elif attributes:
+        description["attributes"] = dict(attributes)
+    return description | {"value": _as_builtin(value, base)}
+
+
+def _describe_container(value: Any, base: type) -> dict[str, Any]:
+    """Return what a container holds besides its items; nothing for most bases."""
     if base is defaultdict:
         names = (name for name, cls in FACTORIES.items() if cls is value.default_factory)
-        found["factory"] = next(names, "")
+        return {"factory": next(names, "")}
     if base is deque:
-        found["maxlen"] = value.maxlen
+        return {"maxlen": value.maxlen}
     if base is tuple and hasattr(value, "_fields"):
-        found["fields"] = list(value._fields)
+        return {"fields": list(value._fields)}
     if base is OrderedDict:  # the ranks' dicts are compared without their order
-        found["order"] = list(value)
-    attributes = getattr(value, "__dict__", None)
-    if attributes or attributes is value:
-        found["attributes"] = "items" if attributes is value else dict(attributes)
+        return {"order": list(value)}
+    return {}
+
+
+def _as_builtin(value: Any, base: Any) -> Any:
+    """Return the contents of `value` as a dict, list, tuple, bytes, str, int or float."""
     if base in _DICTS:
-        return found | {"value": dict(value.items())}
-    plain: dict[Any, Any] = {deque: list, torch.Size: tuple, bytearray: bytes, str: str.__str__}
-    return found | {"value": plain.get(base, base)(value)}
+        return dict(value.items())
+    converters: dict[Any, Any] = {
+        deque: list,
+        torch.Size: tuple,
+        bytearray: bytes,
+        str: str.__str__,  # str() would call the subclass's own
+    }
+    return converters.get(base, base)(value)
 
 
 def rebuild(saved: dict[str, Any]) -> Any:
     """Return the value that `describe` was given."""
-    base, plain = BASES[saved["base"]], saved["value"]
+    base = BASES[saved["base"]]
+    contents = saved["value"]
     if base is numpy.generic:
-        return numpy.array(plain, numpy.dtype(saved["dtype"]))[()]
+        return numpy.array(contents, numpy.dtype(saved["dtype"]))[()]
     cls = find(base, saved["class"], tuple(saved.get("fields", ())))
     if base is Enum:
-        try:
-            return plain if cls is Enum else cls(plain)
-        except ValueError as error:
-            raise Mismatch(str(error)) from error
+        return _find_member(cls, contents)
     if base is tuple and hasattr(cls, "n_sequence_fields"):  # defined in C, as torch.max returns
-        return cls(plain)
-    value = base.__new__(cls, plain)
-    if base in _DICTS:
-        for key, item in plain.items():
-            base.__setitem__(value, key, item)
-    elif base is deque:
-        deque.__init__(value, plain, saved["maxlen"])
-    elif base in (list, bytearray):
-        base.extend(value, plain)
-    if base is defaultdict:
-        defaultdict.__init__(value, FACTORIES.get(saved["factory"], missing_factory))
+        return cls(contents)
+
+    value = base.__new__(cls, contents)  # complete if it is immutable, and otherwise empty
+    _fill_mutable(value, base, saved)
     if "attributes" in saved and hasattr(value, "__dict__"):
         attributes = saved["attributes"]
         object.__setattr__(value, "__dict__", value if attributes == "items" else attributes)
     return value
+
+
+def _find_member(cls: Any, value: Any) -> Any:
+    """Return the member of an enum that has `value`, or `value` itself if its class is gone."""
+    if cls is Enum:
+        return value
+    try:
+        return cls(value)
+    except ValueError as error:
+        raise Mismatch(str(error)) from error
+
+
+def _fill_mutable(container: Any, base: Any, saved: dict[str, Any]) -> None:
+    """Put the saved items into a new container, by the methods of its built-in base."""
+    contents = saved["value"]
+    if base in _DICTS:
+        for key, item in contents.items():
+            base.__setitem__(container, key, item)
+    elif base is deque:
+        deque.__init__(container, contents, saved["maxlen"])
+    elif base in (list, bytearray):
+        base.extend(container, contents)
+    if base is defaultdict:
+        defaultdict.__init__(container, FACTORIES.get(saved["factory"], missing_factory))
 
 
 @functools.cache  # cleared by each load
