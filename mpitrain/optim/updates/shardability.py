@@ -86,21 +86,29 @@ class _HiddenNames:
 def static_objection(optimizer: Optimizer) -> str | None:
     """Return why the update cannot be split, as far as that is visible without a trial."""
     params = parameters_of(optimizer)
-    ids = set(map(id, params))
-    for name, value in own_attributes(optimizer).items():
-        if not _is_plain(value, ids):
-            return f"holds objects other than plain data in its attribute {name!r}"
-    for index, options in enumerate(options_of(optimizer)):
-        for key, value in options.items():
-            if not _is_plain(value, ids):
-                return f"holds objects other than plain data in {key!r} of param group {index}"
+    if place := _locate_non_plain_data(optimizer, param_ids=set(map(id, params))):
+        return f"holds objects other than plain data in {place}"
     if type(optimizer).state_dict is not Optimizer.state_dict:
         return "overrides state_dict()"
     if methods := _user_facing_methods(type(optimizer)):
         return f"has methods that may change all parameters ({', '.join(sorted(methods))})"
     if any(map(is_wrapper, params)):
         return "has parameters that wrap other tensors"
-    return "has parameters that share memory" if any_aliased(addresses(params)) else None
+    if any_aliased(addresses(params)):
+        return "has parameters that share memory"
+    return None
+
+
+def _locate_non_plain_data(optimizer: Optimizer, param_ids: set[int]) -> str | None:
+    """Name the first attribute or param group option that fails `_is_plain`, if there is one."""
+    for name, value in own_attributes(optimizer).items():
+        if not _is_plain(value, param_ids):
+            return f"its attribute {name!r}"
+    for index, options in enumerate(options_of(optimizer)):
+        for key, value in options.items():
+            if not _is_plain(value, param_ids):
+                return f"{key!r} of param group {index}"
+    return None
 
 
 def addresses(params: Iterable[Tensor]) -> list[int]:
@@ -242,52 +250,131 @@ def run_trial(
 def _compare_splits(
     optimizer: Optimizer, examples: list[Example], steps: int, targets: tuple[int, ...]
 ) -> UpdateTraits:
-    values = list(enumerate(example.value for example in examples))
-    everything: Part = [(i, None) for i, _ in values]
-    heads: Part = [(i, slice(0, SPLIT_AT) if value.dim() else None) for i, value in values]
-    tails: Part = [(i, slice(SPLIT_AT, None)) for i, value in values if value.numel() > SPLIT_AT]
-    whole = _Split(optimizer, examples, [everything])
-    by_tensor = _Split(optimizer, examples, [[], everything[::2], everything[1::2]])
-    by_element: _Split | None = _Split(optimizer, examples, [heads, tails])
-    tracer = OpTracer()
-    generator = torch.Generator().manual_seed(0)
-    all_options = options_of(optimizer)
-    options = [all_options[group] for group in whole.groups]
-    for group in (group for group in options if "param_names" in group):
-        group["param_names"] = _HiddenNames()
-    for number in range(steps + STEPS_PER_TARGET * len(targets)):
-        if number == 1 and targets:
-            early_options, early_states = copy.deepcopy((options, whole.states()))
-        if number >= steps and (number - steps) % STEPS_PER_TARGET == 0:
-            target = targets[(number - steps) // STEPS_PER_TARGET]
-            options = advance_counters(early_options, options, target)
-            for split in filter(None, (whole, by_tensor, by_element)):
-                split.advance_counters(early_states, target)
-        grads = [_gradient(value, i, number, generator) for i, value in values]
-        before = fresh(options)
-        tracer.follow(whole.tensors(grads))
-        with tracer:
-            options = whole.step(before, grads)[0]
-        if tracer.mixes_params:
+    """Make `steps` steps, and STEPS_PER_TARGET more with the step counters at each of `targets`."""
+    trial = _SplitTrial(optimizer, examples)
+    trial.step()
+    if targets:
+        trial.record_counters()
+    for _ in range(steps - 1):
+        trial.step()
+    for target in targets:
+        trial.advance_counters(target)
+        for _ in range(STEPS_PER_TARGET):
+            trial.step()
+    trial.check_final_state()
+    return trial.traits()
+
+
+class _SplitTrial:
+    """Steps three copies of the examples with the same gradients, and compares them.
+
+    whole        One clone updates all examples. This is the reference.
+    by tensor    Three clones get no example, the even ones and the odd ones. Any difference from
+                 the reference raises NotShardable.
+    by element   One clone gets the first SPLIT_AT elements of each example, and another the rest.
+                 A difference only shows that the update is not element-wise, and drops this split.
+    """
+
+    def __init__(self, optimizer: Optimizer, examples: list[Example]) -> None:
+        self._optimizer = optimizer
+        self._values = [example.value for example in examples]
+        everything: Part = [(i, None) for i in range(len(examples))]
+        self._whole = _Split(optimizer, examples, [everything])
+        self._by_tensor = _Split(optimizer, examples, [[], everything[::2], everything[1::2]])
+        self._by_element: _Split | None = _Split(optimizer, examples, _cut_tensors(self._values))
+        self._tracer = OpTracer()  # of the reference
+        self._generator = torch.Generator().manual_seed(0)
+        self._options = _trial_options(optimizer, self._whole.groups)  # for the next step
+        self._steps = 0
+        self._recorded_options: Options = []
+        self._recorded_states: dict[int, Any] = {}
+
+    def step(self) -> None:
+        """Step the reference, and compare both splits with it. Raises NotShardable."""
+        grads = [
+            _gradient(value, i, self._steps, self._generator)
+            for i, value in enumerate(self._values)
+        ]
+        options = fresh(self._options)
+        self._step_whole(options, grads)
+        self._step_by_tensor(options, grads)
+        self._step_by_element(options, grads)
+        self._steps += 1
+
+    def _step_whole(self, options: Options, grads: Grads) -> None:
+        self._tracer.follow(self._whole.tensors(grads))
+        with self._tracer:
+            self._options = self._whole.step(options, grads)[0]
+        if self._tracer.mixes_params:
             raise NotShardable("updates a parameter from the data of other parameters")
-        if not all(_same(result, options) for result in by_tensor.step(before, grads)):
+
+    def _step_by_tensor(self, options: Options, grads: Grads) -> None:
+        results = self._by_tensor.step(options, grads)
+        if not all(_same(result, self._options) for result in results):
             raise NotShardable("stores values in its param groups that depend on their parameters")
-        if not _same(whole.params, by_tensor.params):
+        if not _same(self._whole.params, self._by_tensor.params):
             raise NotShardable("computes different updates when the parameters are partitioned")
-        calls = tracer.calls if number < TRACED_STEPS else None
-        if tracer.mixes_elements:
-            by_element = None
-        if by_element and not by_element.matches(whole, before, grads, calls):
-            by_element = None
-    if not _same(whole.states(), by_tensor.states()):
-        raise NotShardable("computes different state when the parameters are partitioned")
-    whole.check_attributes(optimizer)
-    by_tensor.check_attributes(optimizer)
-    entries = [value for state in whole.states().values() for value in state.values()]
-    flat = not any(isinstance(value, (dict, list, tuple)) for value in entries)
-    # Whether state is quantized depends on the parameter's size, so the examples may not show it.
-    flat &= not any(map(is_wrapper, [*entries, *tree_leaves([*optimizer.state.values()])]))
-    return UpdateTraits(by_element is not None, flat, bool(entries))
+
+    def _step_by_element(self, options: Options, grads: Grads) -> None:
+        if self._tracer.mixes_elements:
+            self._by_element = None
+        if self._by_element is None:
+            return
+        calls = self._tracer.calls if self._steps < TRACED_STEPS else None
+        if not self._by_element.matches(self._whole, options, grads, calls):
+            self._by_element = None
+
+    def record_counters(self) -> None:
+        """Copy options and state. The whole numbers that grow from here on are step counters."""
+        recorded = copy.deepcopy((self._options, self._whole.states()))
+        self._recorded_options, self._recorded_states = recorded
+
+    def advance_counters(self, target: int) -> None:
+        """Let the step counters in the options and in all copies of the state jump to `target`."""
+        self._options = advance_counters(self._recorded_options, self._options, target)
+        for split in (self._whole, self._by_tensor, self._by_element):
+            if split is not None:
+                split.advance_counters(self._recorded_states, target)
+
+    def check_final_state(self) -> None:
+        """Raise NotShardable if the split by tensor has other state, or an attribute changed."""
+        if not _same(self._whole.states(), self._by_tensor.states()):
+            raise NotShardable("computes different state when the parameters are partitioned")
+        self._whole.check_attributes(self._optimizer)
+        self._by_tensor.check_attributes(self._optimizer)
+
+    def traits(self) -> UpdateTraits:
+        entries = [value for state in self._whole.states().values() for value in state.values()]
+        is_nested = any(isinstance(value, (dict, list, tuple)) for value in entries)
+        # Whether state is quantized depends on the parameter's size, so examples may not show it.
+        real_entries = tree_leaves(list(self._optimizer.state.values()))
+        is_quantized = any(map(is_wrapper, entries + real_entries))
+        return UpdateTraits(
+            elementwise=self._by_element is not None,
+            flat=not (is_nested or is_quantized),
+            stateful=bool(entries),
+        )
+
+
+def _cut_tensors(values: list[Tensor]) -> list[Part]:
+    """Return two parts: the first SPLIT_AT elements of each value, and the remaining ones."""
+    heads: Part = []
+    tails: Part = []
+    for i, value in enumerate(values):
+        heads.append((i, slice(0, SPLIT_AT) if value.dim() else None))
+        if value.numel() > SPLIT_AT:
+            tails.append((i, slice(SPLIT_AT, None)))
+    return [heads, tails]
+
+
+def _trial_options(optimizer: Optimizer, groups: list[int]) -> Options:
+    """Return the options of these param groups, with the names of their parameters hidden."""
+    all_options = options_of(optimizer)
+    options = [all_options[group] for group in groups]
+    for group_options in options:
+        if "param_names" in group_options:
+            group_options["param_names"] = _HiddenNames()
+    return options
 
 
 class _Split:
