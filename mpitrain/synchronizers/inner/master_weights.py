@@ -5,7 +5,7 @@ makes the host wait for a GPU, so the statistics of torch's optimizers are never
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, cast
 
@@ -23,6 +23,7 @@ TORCH_STATISTICS = {
     *("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "mu_product", "sum"),
     *("momentum_buffer", "square_avg", "grad_avg", "acc_delta", "prev", "step_size", "variance"),
 }
+_Copies = list[tuple[int, Tensor]]  # an index of `Tools.params`, and a tensor of its state
 
 
 @contextmanager
@@ -53,30 +54,47 @@ def on_master_weights(tools: Tools, keeps_copies: bool = False) -> Iterator[None
         current[:] = params
 
 
-def find_copies(tools: Tools) -> list[tuple[int, Tensor]]:
+def find_copies(tools: Tools) -> _Copies:
     """Return (parameter index, tensor) for each key of the state whose tensors all are copies."""
     is_torchs_own = all(map(_is_torchs_own, state_holders(tools.optimizer)))
-    unrelated = TORCH_STATISTICS if is_torchs_own else set()
+    ignored_keys = TORCH_STATISTICS if is_torchs_own else set()
     states = (state for state in tools.optimizer.state.values() if isinstance(state, dict))
-    if all(state.keys() <= unrelated for state in states):
+    if all(state.keys() <= ignored_keys for state in states):
         return []
-    params, copies = tools.params, []
-    indices = {address_of(param): i for i, param in enumerate(params)}  # they may be FSDP2's shards
-    by_key: dict[object, list[tuple[int, Tensor]]] = defaultdict(list)
+    copies = []
+    for candidates in _find_candidates(tools, ignored_keys).values():
+        if _are_copies(candidates, tools.params):
+            copies += candidates
+    return copies
+
+
+def _find_candidates(tools: Tools, ignored_keys: set[str]) -> dict[object, _Copies]:
+    """Return, by key, the tensors in the state that have the size of their trainable parameter."""
+    # Matched by address, because `tools.params` may be FSDP2's shards.
+    indices = {address_of(param): i for i, param in enumerate(tools.params)}
+    candidates: dict[object, _Copies] = defaultdict(list)
     for param, state in tools.optimizer.state.items():
-        i = indices.get(address_of(shard_of(param))) if isinstance(param, Tensor) else None
-        if i is None or not (param.requires_grad and isinstance(state, dict)):
+        if not isinstance(param, Tensor):
+            continue
+        i = indices.get(address_of(shard_of(param)))
+        if i is None or not param.requires_grad or not isinstance(state, dict):
             continue
         for key, value in state.items():
             has_its_size = isinstance(value, Tensor) and value.numel() == param.numel()
-            if has_its_size and key not in unrelated:
-                by_key[key].append((i, values_of(shard_of(value))))
-    for entries in by_key.values():
-        # Moments may be zero like their weights, and a step count may equal a scalar.
-        are_equal = all(_rounds_to(value, params[i]) for i, value in entries)
-        if are_equal and any(value.numel() > 1 and value.any() for _, value in entries):
-            copies += entries
-    return copies
+            if has_its_size and key not in ignored_keys:
+                candidates[key].append((i, values_of(shard_of(value))))
+    return candidates
+
+
+def _are_copies(candidates: _Copies, params: Sequence[Tensor]) -> bool:
+    """Return whether all tensors of one key round to their parameters, and not by coincidence.
+
+    Moments may be zero like their weights, and a step count may equal a scalar. So one of the
+    tensors must have several elements, not all zero.
+    """
+    if not all(_rounds_to(value, params[i]) for i, value in candidates):
+        return False
+    return any(value.numel() > 1 and value.any() for _, value in candidates)
 
 
 def _is_torchs_own(optimizer: Any) -> bool:
@@ -84,7 +102,9 @@ def _is_torchs_own(optimizer: Any) -> bool:
 
 
 def _rounds_to(value: Tensor, param: Tensor) -> bool:
-    comparable = has_mean(value) and value.numel() == param.numel()
-    if not comparable or is_wrapper(param := values_of(param)):
+    if not has_mean(value) or value.numel() != param.numel():
         return False
-    return torch.equal(value.to(param).reshape(param.shape), param)
+    weights = values_of(param)
+    if is_wrapper(weights):
+        return False
+    return torch.equal(value.to(weights).reshape(weights.shape), weights)

@@ -1,7 +1,7 @@
 """Aligns optimizer state and hyperparameters between ranks that step independently."""
 
 import contextlib
-from collections import ChainMap
+from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -27,6 +27,8 @@ from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
 # Makes the tensors under one key of an optimizer's state equal on all ranks, or returns False.
 Equalize = Callable[[Any, Sequence[torch.Tensor]], bool]
+_States = dict[int, dict[Any, Any]]  # by parameter index
+_Layouts = dict[int, list[tuple[str, str]]]  # one rank's `_layout` of each of its `_States`
 
 
 def average_optimizer_state(
@@ -43,38 +45,81 @@ def average_optimizer_state(
 
 
 def _average_state(optimizer: Optimizer, comm: Comm, equalize: Equalize | None) -> int:
+    """Copy or average the state of each parameter; return the bytes of both kinds. Collective."""
     params = parameters_of(optimizer)
-    states = {i: state for i, param in enumerate(params) if (state := optimizer.state.get(param))}
-    own_sparse = _make_dense(states)
-    states = {i: {key: shard_of(x) for key, x in state.items()} for i, state in states.items()}
-    own_layouts = {i: _layout(state) for i, state in states.items()}
-    layouts, sparse = zip(*comm.all_gather_object((own_layouts, own_sparse)), strict=True)
-    common = {i for i, own in layouts[0].items() if own and all(own == r.get(i) for r in layouts)}
-    roots = {i: rank for rank in reversed(range(comm.size)) for i in layouts[rank].keys() - common}
+    states = _nonempty_states(optimizer, params)
+    own_sparse_dims = _make_dense(states)
+    shards = {i: {key: shard_of(x) for key, x in state.items()} for i, state in states.items()}
+    own_layouts = {i: _layout(state) for i, state in shards.items()}
+    layouts, sparse_dims = zip(*comm.all_gather_object((own_layouts, own_sparse_dims)), strict=True)
+
+    averaged = _find_averaged(layouts)
+    roots = _find_roots(layouts, averaged)
     nbytes = 0
     for root in sorted(set(roots.values())):
-        received = broadcast_tree(
-            {i: states[i] for i in states if roots.get(i) == root}, comm, root
-        )
-        tensors = filter(torch.is_tensor, tree_leaves(received))
-        nbytes += sum(data.nbytes for tensor in tensors for data in data_of(tensor))
-        moved: dict[Any, Any] = {}
-        for i, state in received.items() if comm.rank != root else ():
-            optimizer.state[params[i]] = tree_map(partial(_to_device, params[i], moved), state)
-    for group in by_sharding(sorted(common), sharding_ids(params)):
-        items = [(key, states[i][key]) for i in group for key in sorted(states[i], key=str)]
-        items = [(key, value) for key, value in items if _has_mean(value)]
-        for key in dict(items):
-            if equalize and equalize(key, [x for its, x in items if its == key]):
-                items = [(its, value) for its, value in items if its != key]
-        nbytes += average_tensors([value for _, value in items], comm)
-    for (i, key), sparse_dim in ChainMap(*sparse).items():
+        sent = {i: state for i, state in shards.items() if roots.get(i) == root}
+        received = broadcast_tree(sent, comm, root)
+        nbytes += _count_bytes(received)
+        if comm.rank != root:
+            _replace_states(optimizer, params, received)
+    for indices in by_sharding(sorted(averaged), sharding_ids(params)):
+        nbytes += _average_values([shards[i] for i in indices], comm, equalize)
+
+    for (i, key), sparse_dim in ChainMap(*sparse_dims).items():
         state = optimizer.state[params[i]]
         state[key] = state[key].to_sparse(sparse_dim)
     return nbytes
 
 
-def _make_dense(states: dict[int, dict[Any, Any]]) -> dict[tuple[int, Any], int]:
+def _nonempty_states(optimizer: Optimizer, params: Sequence[torch.Tensor]) -> _States:
+    states = (optimizer.state.get(param) for param in params)
+    return {i: state for i, state in enumerate(states) if state}
+
+
+def _find_averaged(layouts: Sequence[_Layouts]) -> set[int]:
+    """Return the parameters whose state has a mean, and the same layout on all ranks."""
+    return {
+        i
+        for i, layout in layouts[0].items()
+        if layout and all(layout == of_rank.get(i) for of_rank in layouts)
+    }
+
+
+def _find_roots(layouts: Sequence[_Layouts], averaged: set[int]) -> dict[int, int]:
+    """Return the first rank that has state for each parameter that is not `averaged`."""
+    roots: dict[int, int] = {}
+    for rank, of_rank in enumerate(layouts):
+        for i in of_rank.keys() - averaged:
+            roots.setdefault(i, rank)
+    return roots
+
+
+def _count_bytes(states: _States) -> int:
+    tensors = filter(torch.is_tensor, tree_leaves(states))
+    return sum(data.nbytes for tensor in tensors for data in data_of(tensor))
+
+
+def _replace_states(optimizer: Optimizer, params: Sequence[torch.Tensor], states: _States) -> None:
+    """Give the optimizer another rank's `states`, each on the device of its parameter."""
+    moved: dict[Any, Any] = {}
+    for i, state in states.items():
+        optimizer.state[params[i]] = tree_map(partial(_to_device, params[i], moved), state)
+
+
+def _average_values(states: list[dict[Any, Any]], comm: Comm, equalize: Equalize | None) -> int:
+    """Average in place what has a mean and `equalize` leaves; return its bytes. Collective."""
+    items = [(key, state[key]) for state in states for key in sorted(state, key=str)]
+    items = [(key, value) for key, value in items if _has_mean(value)]
+    if equalize is not None:
+        by_key = defaultdict(list)
+        for key, value in items:
+            by_key[key].append(value)
+        equalized = {key for key, values in by_key.items() if equalize(key, values)}
+        items = [(key, value) for key, value in items if key not in equalized]
+    return average_tensors([value for _, value in items], comm)
+
+
+def _make_dense(states: _States) -> dict[tuple[int, Any], int]:
     """Make sparse values dense, such as SGD's momentum of sparse gradients; return `sparse_dim`."""
     sparse = {}
     for i, state in states.items():
