@@ -38,25 +38,30 @@ class _Channel:
     def release_unblocked(self) -> list[int]:
         """Remove and return the ranks whose call all ranks have made, and made alike."""
         self._numbers = sorted(map(int, self.waiting))
-        made = min(log["calls"] for log in self.logs.values())
-        calls: dict[str, set[str]] = defaultdict(set)
-        for log in self.logs.values() if self.waiting else ():
+        made_by_all = min(log["calls"] for log in self.logs.values())
+        calls: dict[str, set[str]] = defaultdict(set)  # what the ranks have called, by number
+        for log in self.logs.values():
             for number in self.waiting.keys() & log["last"].keys():
                 calls[number].add(log["last"][number])
         released = []
         for number, groups in self.waiting.items():
-            for call in list(groups) if int(number) < made else ():
+            if int(number) >= made_by_all:
+                continue
+            for call in list(groups):
                 if call is None or len(calls[number]) < 2:
                     released += groups.pop(call)
         return released
 
     def release_waiting_for(self, rank: int) -> list[int]:
-        """Remove and return the ranks that wait for `rank`."""
-        log, released = self.logs[rank], []
+        """Remove and return the ranks whose call `rank` has not made, or has made differently."""
+        log = self.logs[rank]
+        released = []
         while self._numbers and self._numbers[-1] >= log["calls"]:
             for group in self.waiting.pop(str(self._numbers.pop())).values():
                 released += group
-        for number in self.waiting.keys() & log["last"].keys() if self.waiting else ():
+        if not self.waiting:
+            return released
+        for number in self.waiting.keys() & log["last"].keys():
             groups = self.waiting[number]
             for call in groups.keys() - {None, log["last"][number]}:
                 released += groups.pop(call)
@@ -71,21 +76,8 @@ def find_deadlock(pages: Pages, size: int) -> set[int]:
     """
     if len(pages) < size:
         return set()
-    names = {page["awaits"][0] for page in pages.values() if page.get("awaits")}
-    channels, stuck = {name: _Channel() for name in names}, set()
-    for rank, page in pages.items():
-        for log in page["lanes"]:
-            if channel := channels.get(log["name"]):
-                channel.logs[rank] = log
-                if page.get("ended"):
-                    channel.limit = min(channel.limit, log["calls"])
-    for rank, page in pages.items():
-        name, number = page.get("awaits") or ("", 0)
-        if name not in channels or rank not in channels[name].logs:
-            continue
-        if not page.get("runs") or page.get("ended") or number >= channels[name].limit:
-            channels[name].add(rank, number)
-            stuck.add(rank)
+    channels = _read_awaited_channels(pages)
+    stuck = _enter_waiting_ranks(pages, channels)
     channels = {name: channel for name, channel in channels.items() if channel.waiting}
     for channel in channels.values():
         stuck.difference_update(channel.release_unblocked())
@@ -98,6 +90,37 @@ def find_deadlock(pages: Pages, size: int) -> set[int]:
                 stuck.difference_update(released)
                 live += released
     return stuck
+
+
+def _read_awaited_channels(pages: Pages) -> dict[str, _Channel]:
+    """Return the channels that some rank waits on, by name, with the logs of all their ranks."""
+    names = {page["awaits"][0] for page in pages.values() if page.get("awaits")}
+    channels = {name: _Channel() for name in names}
+    for rank, page in pages.items():
+        for log in page["lanes"]:
+            channel = channels.get(log["name"])
+            if channel is None:
+                continue
+            channel.logs[rank] = log
+            if page.get("ended"):
+                channel.limit = min(channel.limit, log["calls"])
+    return channels
+
+
+def _enter_waiting_ranks(pages: Pages, channels: Mapping[str, _Channel]) -> set[int]:
+    """Add each rank that may be deadlocked to the channel that it waits on; return those ranks."""
+    waiting = set()
+    for rank, page in pages.items():
+        name, number = page.get("awaits") or ("", 0)
+        channel = channels.get(name)
+        if channel is None or rank not in channel.logs:
+            continue
+        may_make_any_call = page.get("runs") and not page.get("ended")
+        waits_for_ended_rank = number >= channel.limit
+        if waits_for_ended_rank or not may_make_any_call:
+            channel.add(rank, number)
+            waiting.add(rank)
+    return waiting
 
 
 def _awaited_ranks(pages: Pages, me: int) -> list[int]:
