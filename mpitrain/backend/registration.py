@@ -7,10 +7,10 @@ functions. The manual's page on torch.distributed says which program gets which 
 import os
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qsl, urlparse
 
 from mpitrain import config, trace
@@ -23,6 +23,20 @@ if TYPE_CHECKING:
 
 NAME = "mpitrain"
 _torch_defaults: dict[str, str] = {}  # device type: the default backend that ours has replaced
+
+
+class _EnvRequest(NamedTuple):
+    """What a program asks of env://, in its arguments or in environment variables."""
+
+    rank: int | None
+    size: int | None
+    is_complete: bool  # torch's own env:// has all that it needs
+
+    def rank_or(self, default: int) -> int:
+        return default if self.rank is None else self.rank
+
+
+_Connection = tuple[Any, int, int]  # store, rank and size, as torch expects them
 
 
 def register_backend() -> None:
@@ -87,53 +101,106 @@ def _rendezvous(original: Any, url: str, **options: Any) -> Iterator[Any]:
             gloo_exit.note_groups()
 
 
-def _connect(original: Any, url: str, **options: Any) -> Iterator[Any]:
-    """Yield (store, rank, size) for env://, and choose the backend if the program names none."""
-    import torch
+def _connect(original: Any, url: str, **options: Any) -> Iterator[_Connection]:
+    """Yield (store, rank, size) for env://, and choose the backend if the program names none.
+
+    The first of these that applies connects the ranks:
+
+        our backend is named                            a store over MPI
+        the program needs no help (`_may_take_over`)    `original`, torch's handler
+        no backend is named, and ours suits             a store over MPI
+        torch lacks an address that all ranks reach     torch's store, found over MPI
+        otherwise                                       `original`, on the loopback if that suffices
+    """
     import torch.distributed as dist
 
     backend = c10d.arguments_of("init_process_group").get("backend")
     if backend is None:  # RPC, for example
         yield from original(url, **options)
         return
-    timeout = options.get("timeout")
-    rank, size, complete = _read_request(url)
-    if backend == dist.Backend.UNDEFINED:
+    request = _read_request(url)
+    is_unnamed = backend == dist.Backend.UNDEFINED
+    if is_unnamed:
         _restore_defaults()
     devices = dist.BackendConfig(backend).get_device_backend_map()
-    ours = set(devices.values()) == {NAME}
-    if ours:
-        _check_child(rank, size)
-    elif not (launch.started_by_mpitrain() or launch.by_mpi() and not complete):
+    is_ours = set(devices.values()) == {NAME}
+    if is_ours:
+        _check_child(request.rank, request.size)
+    elif not _may_take_over(request):
         yield from original(url, **options)
         return
     from mpitrain.comm import rendezvous, world
 
     me = launch.identity()
     mpi_size = world.current().size if world.is_initialized() else me.size
-    unspecified = backend == dist.Backend.UNDEFINED and size in (None, mpi_size)
-    if ours or (unspecified and not torch.accelerator.is_available()):
-        comm = _open_world(timeout)
-        rank = comm.rank if rank is None else rank
-        ranks = comm.all_gather_object(rank)  # so that all ranks decide alike
-        in_order = list(range(comm.size))
-        if ours or sorted(ranks) != in_order:
-            for mpi_rank, requested in enumerate(ranks):
-                _check_request(requested, size, mpi_rank, comm.size)
-        elif ranks == in_order:
-            # without a GPU, torch still goes by the accelerator that it was compiled for
-            for device in {"cpu", *devices}:
-                _replace_default(device)
-        yield rendezvous.store_of(comm), rank, comm.size
-    elif size in (None, me.size) and (
-        not complete or launch.address_is_ours() and me.size > me.local_size
-    ):
-        mpi = world.connect(timeout=_seconds(timeout))  # no engine: the program uses gloo or NCCL
-        store = rendezvous.tcp_store(mpi.rank, mpi.allgather)
-        yield store, mpi.rank if rank is None else rank, size or mpi.size
+    timeout = options.get("timeout")
+    if is_ours or (is_unnamed and _suits_our_backend(request, mpi_size)):
+        yield _connect_over_mpi(request, timeout, devices=devices, is_ours=is_ours)
+    elif _needs_address(request):
+        yield _connect_over_tcp(request, timeout)
     else:
-        with rendezvous.loopback_server(_loopback_port(me.rank if rank is None else rank)):
+        with rendezvous.loopback_server(_loopback_port(request.rank_or(me.rank))):
             yield from original(url, **options)
+
+
+def _may_take_over(request: _EnvRequest) -> bool:
+    """Return whether we may connect the ranks of a program that does not name our backend."""
+    if launch.started_by_mpitrain():
+        return True
+    return launch.by_mpi() and not request.is_complete
+
+
+def _suits_our_backend(request: _EnvRequest, mpi_size: int) -> bool:
+    """Return whether the program asks for all MPI ranks, and has no GPU."""
+    import torch
+
+    return request.size in (None, mpi_size) and not torch.accelerator.is_available()
+
+
+def _needs_address(request: _EnvRequest) -> bool:
+    """Return whether the program asks for all launched ranks, and MPI must tell them the address.
+
+    It must if torch's variables are incomplete, and on several nodes if we have set MASTER_ADDR.
+    """
+    me = launch.identity()
+    if request.size not in (None, me.size):
+        return False
+    if not request.is_complete:
+        return True
+    return launch.address_is_ours() and me.size > me.local_size
+
+
+def _connect_over_mpi(
+    request: _EnvRequest, timeout: timedelta | None, *, devices: Iterable[str], is_ours: bool
+) -> _Connection:
+    """Open the world, and check the ranks that the program asks for. Collective.
+
+    Our backend needs MPI's ranks. If it is not named, it becomes the default for `devices` when
+    the program asks for those; with the same ranks in another order, torch's default stays.
+    """
+    from mpitrain.comm import rendezvous
+
+    comm = _open_world(timeout)
+    rank = request.rank_or(comm.rank)
+    ranks = comm.all_gather_object(rank)  # so that all ranks decide alike
+    mpi_ranks = list(range(comm.size))
+    if is_ours or sorted(ranks) != mpi_ranks:
+        for mpi_rank, requested in enumerate(ranks):
+            _check_request(requested, request.size, mpi_rank, comm.size)
+    elif ranks == mpi_ranks:
+        # without a GPU, torch still goes by the accelerator that it was compiled for
+        for device in {"cpu", *devices}:
+            _replace_default(device)
+    return rendezvous.store_of(comm), rank, comm.size
+
+
+def _connect_over_tcp(request: _EnvRequest, timeout: timedelta | None) -> _Connection:
+    """Open torch's TCP store, whose address rank 0 sends over MPI. Collective."""
+    from mpitrain.comm import rendezvous, world
+
+    mpi = world.connect(timeout=_seconds(timeout))  # no engine: the program uses gloo or NCCL
+    store = rendezvous.tcp_store(mpi.rank, mpi.allgather)
+    return store, request.rank_or(mpi.rank), request.size or mpi.size
 
 
 def _loopback_port(rank: int) -> int:
@@ -144,8 +211,7 @@ def _loopback_port(rank: int) -> int:
     return int(port) if rank == 0 and local and port.isdecimal() else 0
 
 
-def _read_request(url: str) -> tuple[int | None, int | None, bool]:
-    """Return the requested rank and size, or None, and whether torch's env:// has all it needs."""
+def _read_request(url: str) -> _EnvRequest:
     me = launch.identity()
     variables = launch.torch_variables()
     arguments = {name.upper(): value for name, value in parse_qsl(urlparse(url).query)}
@@ -153,7 +219,9 @@ def _read_request(url: str) -> tuple[int | None, int | None, bool]:
     if (variables.get("RANK"), variables.get("WORLD_SIZE")) == (str(me.rank), str(me.size)):
         variables = {}  # they repeat the launcher, and say nothing about `mpitrain.init(comm)`
     rank, size = ((variables | arguments).get(name) for name in ("RANK", "WORLD_SIZE"))
-    return int(rank) if rank else None, int(size) if size else None, complete
+    return _EnvRequest(
+        rank=int(rank) if rank else None, size=int(size) if size else None, is_complete=complete
+    )
 
 
 def _check_request(rank: int | None, size: int | None, mpi_rank: int, mpi_size: int) -> None:
