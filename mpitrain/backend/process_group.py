@@ -3,8 +3,9 @@
 Method names are torch's, old and new: its C++ calls some of them, its Python the others.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -64,17 +65,10 @@ class RankSetGroup(torch_compat.ProcessGroup):
             opts = _make_options(c10d.AllreduceOptions, opts, kwargs)
         if not isinstance(tensors, (list, tuple)):
             tensors = [tensors]
-        ctx, op = self._ctx, FAST_OPS.get(hash(opts.reduceOp))
-        if (
-            op is None
-            or opts.asyncOp
-            or len(tensors) > 1
-            or tensors[0].dtype not in FAST_DTYPES
-            or tensors[0].is_sparse
-            or ctx.seconds is not None
-            or torch_compat.profiler_enabled()
-        ):
-            return self._launch("all_reduce", tensors, lambda: ops.all_reduce(ctx, tensors, opts))
+        ctx = self._ctx
+        op = FAST_OPS.get(hash(opts.reduceOp))
+        if op is None or opts.asyncOp or not _suits_fast_path(ctx, tensors):
+            return self._launch("all_reduce", tensors, partial(ops.all_reduce, ctx, tensors, opts))
         try:
             ctx.run("all_reduce", tensors[0], op)
         except UsageError:
@@ -165,6 +159,15 @@ class RankSetGroup(torch_compat.ProcessGroup):
 
     def set_timeout(self, timeout: timedelta) -> None:
         self._ctx.seconds = timeout.total_seconds()
+
+
+def _suits_fast_path(ctx: Context, tensors: Sequence[torch.Tensor]) -> bool:
+    """Return whether a blocking all-reduce needs no conversion, group timeout or profiling."""
+    if len(tensors) > 1:
+        return False
+    if tensors[0].dtype not in FAST_DTYPES or tensors[0].is_sparse:
+        return False
+    return ctx.seconds is None and not torch_compat.profiler_enabled()
 
 
 def _make_options(cls: type, given: Any, kwargs: dict[str, Any]) -> Any:

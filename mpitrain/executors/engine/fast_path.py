@@ -32,6 +32,16 @@ def enqueue(engine: Engine, lane: Lane, operation: Any, blocking: int, started: 
 
     A blocking caller becomes the driver. A non-blocking operation also starts on this thread if
     there is no driver and nothing is queued, because waking a thread takes longer.
+
+    With `started`, native/again.c has started it already. The first case that applies:
+
+        started, not blocking, and its plan rests    it becomes the resting operation
+        blocking, `single`, and the engine is idle   this thread drives it alone
+        started                                      it becomes active, for any driver
+        `may_start_here`, and the engine is idle     this thread starts it alone
+        otherwise                                    it is queued on its channel
+
+    The cases are not functions of their own, because every call adds to a collective's latency.
     """
     seat, work = engine.seat, operation.work
     work.ended, operation.run = False, None  # `Call.run` reuses operations
@@ -43,8 +53,8 @@ def enqueue(engine: Engine, lane: Lane, operation: Any, blocking: int, started: 
         seat.rest()
         return
     engine.pending += 1
-    free = seat.driver is None
-    if blocking and free and engine.pending == 1 and operation.single:
+    has_no_driver = seat.driver is None
+    if blocking and has_no_driver and engine.pending == 1 and operation.single:
         since = monotonic()
         run_inline(engine, lane, operation, True)
         lane.waited += monotonic() - since
@@ -57,15 +67,21 @@ def enqueue(engine: Engine, lane: Lane, operation: Any, blocking: int, started: 
         _track(engine, operation)
         seat.leave()
         return
-    free = free and not blocking and operation.quick and seat.background and not seat.claims
-    if free and engine.pending == 1:
+    may_start_here = (
+        has_no_driver
+        and not blocking
+        and operation.quick
+        and seat.background  # a thread that can go on with it
+        and not seat.claims  # no other thread is about to drive
+    )
+    if may_start_here and engine.pending == 1:
         run_inline(engine, lane, operation, False)
         return
     lane.queue.append(operation)
     if blocking:
         if seat.driver is not None:
             seat.call()
-    elif free and engine.pending - 1 == len(engine._underway):
+    elif may_start_here and engine.pending - 1 == len(engine._underway):  # all others run
         engine._look()
     elif seat.driver is None or (lane.queue[0] is operation and lane.ready()):
         seat.call()  # otherwise the driver starts it when an earlier operation ends
