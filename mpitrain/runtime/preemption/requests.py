@@ -42,21 +42,25 @@ class RequestReader:
     def read(self, watch: Any = None) -> StopRequest | None:
         """Return the request, if any. `watch`: a watchdog that can wake all nodes of the job."""
         holder, stored = self._lease.read()
-        request = StopRequest(*stored) if stored else None
-        woken = watch is not None and watch.monitor.woken
-        if holder not in (None, self._rank) and not woken:
-            return request
-        self._lease.renew(request)  # first, as the file server may be slow
-        rarely = watch is not None and watch.monitor.node and request is None
+        known = StopRequest(*stored) if stored else None
+        is_woken = watch is not None and watch.monitor.woken
+        another_rank_polls = holder not in (None, self._rank)
+        if another_rank_polls and not is_woken:
+            return known
+        self._lease.renew(known)  # first, as the file server may be slow
+
         now = time.monotonic()
-        if woken or (self._has_turn(watch, now) if rarely else now - self._polled >= self._period):
-            if woken:
-                watch.monitor.woken = False
-            self._polled, before = now, request
-            request = self._poll(before, WAKE_SECONDS if watch else 0.0)
-            self._lease.renew(request)
-            if watch is not None and request and not before and not woken:
-                watch.wake_nodes()
+        if is_woken:
+            watch.monitor.woken = False
+        elif not self._is_poll_due(watch, known, now):
+            return known
+        self._polled = now
+        request = self._poll(known, delay=WAKE_SECONDS if watch else 0.0)
+        self._lease.renew(request)
+
+        is_new = request is not None and known is None
+        if is_new and watch is not None and not is_woken:
+            watch.wake_nodes()
         return request
 
     def release(self) -> None:
@@ -68,6 +72,13 @@ class RequestReader:
         self.release()
         with contextlib.suppress(OSError):
             os.rmdir(self._directory)
+
+    def _is_poll_due(self, watch: Any, known: StopRequest | None, now: float) -> bool:
+        """A node polls once a period, unless it can wait for the first node to wake it."""
+        expects_waking = watch is not None and watch.monitor.node != 0 and known is None
+        if expects_waking:
+            return self._has_turn(watch, now)
+        return now - self._polled >= self._period
 
     def _has_turn(self, watch: Any, now: float) -> bool:
         """Return whether this node's turn has come since its last poll: each node has a second."""

@@ -10,13 +10,14 @@ import signal
 import threading
 import time
 import weakref
+from enum import Enum, auto
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpitrain.errors import PeerFailed
 from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import outcome
-from mpitrain.runtime.preemption.requests import TICK, RequestReader
+from mpitrain.runtime.preemption.requests import TICK, RequestReader, StopRequest
 
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # sent by a batch system before the time limit
 DEFER_SECONDS = 1.0  # how long a signal waits for the main thread to return from a collective
@@ -64,6 +65,28 @@ def _choose_signal(number: int) -> int | None:
     return None
 
 
+class _RequestedSignal(NamedTuple):
+    """A signal that a request to stop asks for. Each is sent once."""
+
+    position: int | None  # among the signals that the launcher has received; None: asked by file
+    number: int
+
+
+def _requested_signals(request: StopRequest) -> list[_RequestedSignal]:
+    """Return the signals that the launcher has received, or else the one that `request` implies."""
+    if request.signals:
+        return [_RequestedSignal(i, number) for i, number in enumerate(request.signals)]
+    implied = signal.SIGUSR1 if request.verdict == outcome.REQUEUE else signal.SIGTERM
+    return [_RequestedSignal(position=None, number=implied)]
+
+
+def _would_kill(requested: _RequestedSignal) -> bool:
+    """Return whether the launcher got this signal, as no warning, and its action is the default."""
+    if requested.position is None or requested.number in WARNINGS:
+        return False
+    return signal.getsignal(requested.number) == signal.SIG_DFL
+
+
 class Forwarder:
     """A thread that sends this process the signals recorded in `run_dir`, for `size` ranks."""
 
@@ -73,7 +96,7 @@ class Forwarder:
         self._size = size
         self._reader = RequestReader(run_dir, launch.identity().rank, period(size))
         self._reading = threading.Lock()
-        self._done: set[tuple[int | None, int]] = set()  # the arguments of `_deliver`, once sent
+        self._delivered: set[_RequestedSignal] = set()
         self._waited = 0.0  # consecutive seconds in collectives after a rank has stopped
         self._closed = threading.Event()
 
@@ -89,17 +112,20 @@ class Forwarder:
 
     def _watch(self) -> None:
         while not self._closed.wait(TICK) and not polling.active:
-            with self._reading:
-                request = None if self._closed.is_set() else self._reader.read(self._watchdog())
+            request = self._read_request()
             if request is None:
                 continue
-            implied = signal.SIGUSR1 if request.verdict == outcome.REQUEUE else signal.SIGTERM
-            received = request.signals
-            for index, number in enumerate(received) if received else [(None, implied)]:
-                if (index, number) not in self._done:
-                    self._deliver(index, number, max(request.due, time.time()))
+            for requested in _requested_signals(request):
+                if requested not in self._delivered:
+                    self._deliver(requested, due=max(request.due, time.time()))
             self._release_waits(request.left)
         self._reader.release()
+
+    def _read_request(self) -> StopRequest | None:
+        with self._reading:
+            if self._closed.is_set():  # a read would put back what `close` removes
+                return None
+            return self._reader.read(self._watchdog())
 
     def _watchdog(self) -> Any:
         """Return a watchdog that can wake all nodes of the job, or None."""
@@ -117,62 +143,104 @@ class Forwarder:
             for engine in busy:
                 engine.verdict = engine.verdict or PeerFailed(left)
 
-    def _deliver(self, index: int | None, number: int, due: float) -> None:
-        """Send one request. Without a handler it stays pending: the program may install one.
-
-        `index` counts the signals that the launcher has received; None is a request by file.
-        """
-        if _choose_signal(number) is not None:
+    def _deliver(self, requested: _RequestedSignal, due: float) -> None:
+        """Send one signal. Without a handler it stays pending: the program may install one."""
+        if _choose_signal(requested.number) is not None:
             outcome.note(self._run_dir, outcome.HEEDED, outcome.SIGNALLED)
-            if self._send(number, due):
-                self._done.add((index, number))
-        elif (
-            index is not None
-            and number not in WARNINGS
-            and signal.getsignal(number) == signal.SIG_DFL
-            and not self._closed.wait(max(due - time.time(), 0.0))
-            and not (polling.possible or polling.active)
-        ):
-            # The launcher ends the job, unless another rank has recorded that it has a handler.
-            outcome.note(self._run_dir, outcome.HEEDED, outcome.UNHANDLED)
+            if self._send(requested.number, due):
+                self._delivered.add(requested)
+        elif _would_kill(requested):
+            self._report_unhandled(due)
+
+    def _report_unhandled(self, due: float) -> None:
+        """Record at `due` that this rank has no handler, unless it has ended or may poll by then.
+
+        The launcher then ends the job, unless another rank has recorded that it has a handler.
+        """
+        if self._closed.wait(max(due - time.time(), 0.0)):
+            return
+        if polling.possible or polling.active:
+            return
+        outcome.note(self._run_dir, outcome.HEEDED, outcome.UNHANDLED)
 
     def _send(self, number: int, due: float) -> bool:
-        """Send the signal at `due`, between two collectives; return whether it was sent.
+        """Send the signal at `due`, between two collectives; return whether it was sent."""
+        delivery = _Delivery(self, number=number, due=due, closed=self._closed)
+        delivery.attach_to_engines()
+        while delivery.state is _DeliveryState.PENDING:
+            if self._closed.wait(max(due - time.time(), 0.001)):
+                break
+            delivery.attempt()
+        return delivery.state is _DeliveryState.SENT
 
-        Inside one, a handler that communicates would wait for its own thread. A long wait is
-        interrupted nevertheless: the rank that it waits for may have stopped. Each collective
-        checks the time before it starts, because this thread may be scheduled late, when the
-        handlers of other ranks already communicate.
-        """
-        seats = [engine.seat for engine in list(_engines)]
-        main = threading.main_thread().ident
-        sending = threading.RLock()
-        signals: list[int | None] = []  # once decided: the signal, or None for no handler
 
-        def attempt() -> None:
-            if signals or not sending.acquire(blocking=False):
-                return
-            try:
-                chosen = None if self._closed.is_set() else _choose_signal(number)
-                self.sent = self.sent or chosen is not None
-                defers = chosen and signal.getsignal(chosen) is not signal.default_int_handler
-                inside = defers and any(seat.is_inside(main) for seat in seats)
-                if not signals and not (inside and time.time() < due + DEFER_SECONDS):
-                    signals.append(chosen)
-                    if chosen is not None:
-                        os.kill(os.getpid(), chosen)
-            finally:
-                sending.release()
+class _DeliveryState(Enum):
+    PENDING = auto()
+    SENT = auto()
+    DROPPED = auto()  # the forwarder is closed, the handler is gone, or the program polls
 
-        def before_collective(seat: Any) -> None:
-            if time.time() >= due:
-                with sending:  # the other thread may be about to send
-                    attempt()
-            if not signals:
-                seat.put_off.append(partial(before_collective, seat))
 
-        for seat in seats:
-            seat.put_off.append(partial(before_collective, seat))
-        while not signals and not self._closed.wait(max(due - time.time(), 0.001)):
-            attempt()
-        return any(signals)
+class _Delivery:
+    """One signal, which the first thread to find it due sends, between two collectives.
+
+    Inside one, a handler that communicates would wait for its own thread. A long wait is
+    interrupted nevertheless: the rank that it waits for may have stopped. Each collective checks
+    the time before it starts, because the forwarder's thread may be scheduled late, when the
+    handlers of other ranks already communicate.
+    """
+
+    def __init__(
+        self, forwarder: Forwarder, *, number: int, due: float, closed: threading.Event
+    ) -> None:
+        self.state = _DeliveryState.PENDING
+        self._forwarder = forwarder
+        self._number = number
+        self._due = due
+        self._closed = closed
+        self._seats = [engine.seat for engine in list(_engines)]
+        self._main_thread = threading.main_thread().ident
+        self._sending = threading.RLock()
+
+    def attach_to_engines(self) -> None:
+        """Have each engine check the time before its collectives, while the signal is pending."""
+        for seat in self._seats:
+            seat.put_off.append(partial(self._before_collective, seat))
+
+    def _before_collective(self, seat: Any) -> None:
+        if time.time() >= self._due:
+            with self._sending:  # the other thread may be about to send
+                self.attempt()
+        if self.state is _DeliveryState.PENDING:
+            seat.put_off.append(partial(self._before_collective, seat))
+
+    def attempt(self) -> None:
+        """Send, drop or defer the signal, unless another thread is at it. Call it once due."""
+        if self.state is not _DeliveryState.PENDING:
+            return
+        if not self._sending.acquire(blocking=False):
+            return
+        try:
+            self._decide()
+        finally:
+            self._sending.release()
+
+    def _decide(self) -> None:
+        chosen = None if self._closed.is_set() else _choose_signal(self._number)
+        if chosen is not None:
+            self._forwarder.sent = True
+        is_unsafe = chosen is not None and self._would_interrupt_collective(chosen)
+        if self.state is not _DeliveryState.PENDING:
+            return  # decided since `attempt` looked
+        if chosen is None:
+            self.state = _DeliveryState.DROPPED
+            return
+        if is_unsafe and time.time() < self._due + DEFER_SECONDS:
+            return
+        self.state = _DeliveryState.SENT  # first, as the handler may run at once, and communicate
+        os.kill(os.getpid(), chosen)
+
+    def _would_interrupt_collective(self, number: int) -> bool:
+        """Return whether a handler that may communicate would run inside a collective."""
+        if signal.getsignal(number) is signal.default_int_handler:
+            return False
+        return any(seat.is_inside(self._main_thread) for seat in self._seats)
