@@ -45,6 +45,15 @@ class Message(NamedTuple):
     estimates: tuple[torch.Tensor, torch.Tensor] | None  # of this rank, and of the peer
 
 
+class _MixingTerms(NamedTuple):
+    """A message changes its part by in_weight * received - out_weight * own."""
+
+    own: torch.Tensor
+    received: torch.Tensor
+    in_weight: float
+    out_weight: float
+
+
 class GossipMixing(LocalMethod):
     """Exchange k uses `links(k)`, which repeat after `period`. The rest is as in `Gossip`.
 
@@ -235,26 +244,20 @@ class GossipMixing(LocalMethod):
         """Wait for the messages in flight, and mix them into the parameters."""
         if not self._in_flight:
             return
-        replica, distance_squared, norm_squared = self._replica, 0.0, 0.0
+        replica = self._replica
         measure_drift = self._exchanges % ROUND_EXCHANGES == 1
+        distance_squared = norm_squared = 0.0
         for flat in replica.flats.values():
-            flat.zero_()
-        for part, pair, work, in_weight, out_weight, estimates in self._in_flight:
-            work.wait(block=True)
-            if estimates is not None and (compressor := bucket_compressor(part)) is not None:
-                start = time.perf_counter()
-                add_decoded(compressor, part, pair[pair.numel() // 2 :], estimates[1])
-                self._tools.meter.seconds += time.perf_counter() - start
-                step_size = self._consensus or _default_consensus(compressor)
-                in_weight, out_weight = in_weight * step_size, out_weight * step_size
-            own, received = estimates or pair.chunk(2)
+            flat.zero_()  # the messages' parts are views of these, which sum up the change
+        for message in self._in_flight:
+            own, received, in_weight, out_weight = self._receive(message)
             if measure_drift and in_weight:
                 distance_squared += float(torch.dist(own, received)) ** 2
                 norm_squared += float(torch.linalg.vector_norm(own)) ** 2
             if in_weight:
-                part.span.add_(received, alpha=in_weight)
+                message.part.span.add_(received, alpha=in_weight)
             if out_weight:
-                part.span.sub_(own, alpha=out_weight)
+                message.part.span.sub_(own, alpha=out_weight)
         if norm_squared:  # a rank without a peer in this exchange keeps its last measurement
             self.drift = (distance_squared / norm_squared) ** 0.5
         if self._push_sum:
@@ -262,6 +265,24 @@ class GossipMixing(LocalMethod):
         else:
             replica.add_to_params(replica.flats, 1.0)
         self._in_flight.clear()
+
+    def _receive(self, message: Message) -> _MixingTerms:
+        """Wait for `message`, and return what it contributes to its part.
+
+        A compressed message updates the estimate of the peer. The estimates are then mixed in
+        place of the values, with both weights scaled by the consensus step size.
+        """
+        part, pair, work, in_weight, out_weight, estimates = message
+        work.wait(block=True)
+        own, received = pair.chunk(2) if estimates is None else estimates
+        compressor = None if estimates is None else bucket_compressor(part)
+        if compressor is None:
+            return _MixingTerms(own, received, in_weight, out_weight)
+        start = time.perf_counter()
+        add_decoded(compressor, part, pair[pair.numel() // 2 :], received)
+        self._tools.meter.seconds += time.perf_counter() - start
+        step_size = self._consensus or _default_consensus(compressor)
+        return _MixingTerms(own, received, in_weight * step_size, out_weight * step_size)
 
     @torch.no_grad()
     def _apply_push_sum(self, replica: Replica) -> None:

@@ -159,41 +159,56 @@ class LocalRounds(Rounds):
             self.settings.restore(after_update)
 
     def step(self) -> bool:
+        """Count the step, and run the events that are due; return whether a round ended."""
         self._steps += 1
         if not self.local:
-            if self._steps >= self._start and not self.stays:
+            if self._is_switch_due():
                 self._set_local(True)
                 if self.clerk is not None:
                     self.clerk.steps = 1
-            return True
+            return True  # a step with averaged gradients is a round of its own
         self._steps_since_event += 1
         for event in self._method.events():
             self._run(event)
-        if self._method.round_ended:
-            if self.uneven and partly_finished(self._gather(END_ROUND)):
-                return False  # the others wait until this rank has also ended its loop
-            self._sync_buffers()
-        return self._method.round_ended
+        if not self._method.round_ended:
+            return False
+        if self.uneven and partly_finished(self._gather(END_ROUND)):
+            return False  # the others wait until this rank has also ended its loop
+        self._sync_buffers()
+        return True
 
     def finish(self) -> None:
-        self.restore_settings(
-            after_update=False
-        )  # under DDP, no hook runs after a step that raised
+        # Under DDP, no hook runs after a step that raised.
+        self.restore_settings(after_update=False)
         # A state from within a round may just have been loaded, or only other ranks have stepped.
         if not self._method.in_sync or self.uneven:
             self.begin()
-        if self.local and (self.uneven or self._has_snapshot and not self._method.in_sync):
-            while partly_finished(summary := self._gather(FINISH)):
-                pass
-            self._finish(summary)
-        else:
+        if not self._may_be_within_round():
             self._leave_round()
+            return
+        summary = self._gather(FINISH)
+        while partly_finished(summary):
+            summary = self._gather(FINISH)
+        self._finish(summary)
 
     def before_join(self) -> None:
         """Begin local steps if `start` was reached within an earlier `join`."""
-        due = not self.local and self._steps >= self._start and not self.stays
-        if due and self._method.lockstep:  # otherwise `join` would refuse them
+        if self.local or not self._is_switch_due():
+            return
+        if self._method.lockstep:  # otherwise `join` would refuse them
             self._set_local(True)
+
+    def _is_switch_due(self) -> bool:
+        """Return whether the `start` steps with averaged gradients are over, outside a `join`."""
+        return self._steps >= self._start and not self.stays
+
+    def _may_be_within_round(self) -> bool:
+        """Return whether any rank may have local steps or exchanges that are not synchronized."""
+        if not self.local:
+            return False
+        if self.uneven:
+            return True  # this rank's state says nothing about the others
+        return self._has_snapshot and not self._method.in_sync
 
     @contextlib.contextmanager
     def join(self, word: Callable[[], object]) -> Iterator[None]:
