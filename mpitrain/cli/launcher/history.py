@@ -29,31 +29,65 @@ class Entry(NamedTuple):
 def read(run_dir: str | Path, live: bool = False) -> list[Entry]:
     """Return the attempts, oldest first. With `live`, an open one has what its ranks last left."""
     entries: list[Entry] = []
-    for event in attempts.history(run_dir):
-        job, number, time = event.get("job"), event.get("attempt"), event.get("time", "")
-        if not (isinstance(job, str) and isinstance(number, int) and _is_number(time)):
-            continue
-        last = entries[-1] if entries and entries[-1].is_open else None
+    for event in filter(_is_well_formed, attempts.history(run_dir)):
         if event.get("event") == "start":
-            if last:
-                entries[-1] = last._replace(cause=UNRECORDED, is_open=False)
-            ranks = event["ranks"] if isinstance(event.get("ranks"), int) else 0
-            entries.append(Entry(job, number, ranks, time, time, "", {}, True))
-        elif event.get("event") == "end" and last and (last.job, last.number) == (job, number):
-            cause = " ".join(str(event.get("cause") or "").split())
-            entries[-1] = last._replace(
-                end=max(time, last.start), cause=cause, steps=_checked(event), is_open=False
-            )
-        elif event.get("event") == "left-out" and entries and entries[-1][:2] == (job, number):
-            nodes = event["nodes"] if isinstance(event.get("nodes"), list) else []
-            names = " ".join(layout.abbreviate(list(map(str, nodes))).split())
-            entries[-1] = entries[-1]._replace(cause=f"{entries[-1].cause}; left out: {names}")
+            if entries and entries[-1].is_open:
+                entries[-1] = entries[-1]._replace(cause=UNRECORDED, is_open=False)
+            entries.append(_open_entry(event))
+        elif entries:
+            entries[-1] = _apply_event(entries[-1], event)
     if live and entries and entries[-1].is_open:
-        pages = why.pages(run_dir)
-        steps = read_steps(run_dir, pages, records.failures(run_dir))
-        times = [entries[-1].start, steps.get("last_time", 0), *(p["time"] for p in pages.values())]
-        entries[-1] = entries[-1]._replace(end=max(times), steps=steps)
+        entries[-1] = _add_live_progress(entries[-1], run_dir)
     return entries
+
+
+def _is_well_formed(event: Mapping[str, Any]) -> bool:
+    names_attempt = isinstance(event.get("job"), str) and isinstance(event.get("attempt"), int)
+    return names_attempt and _is_number(event.get("time"))
+
+
+def _open_entry(start: Mapping[str, Any]) -> Entry:
+    """Return the attempt that a "start" event begins."""
+    return Entry(
+        job=start["job"],
+        number=start["attempt"],
+        ranks=start["ranks"] if isinstance(start.get("ranks"), int) else 0,
+        start=start["time"],
+        end=start["time"],
+        cause="",
+        steps={},
+        is_open=True,
+    )
+
+
+def _apply_event(entry: Entry, event: Mapping[str, Any]) -> Entry:
+    """Return `entry` with what `event` says of it: its first "end", or nodes "left-out"."""
+    if (event["job"], event["attempt"]) != (entry.job, entry.number):
+        return entry
+    if event.get("event") == "end" and entry.is_open:
+        return entry._replace(
+            end=max(event["time"], entry.start),
+            cause=_on_one_line(str(event.get("cause") or "")),
+            steps=_checked(event),
+            is_open=False,
+        )
+    if event.get("event") == "left-out":
+        nodes = event["nodes"] if isinstance(event.get("nodes"), list) else []
+        names = _on_one_line(layout.abbreviate(list(map(str, nodes))))
+        return entry._replace(cause=f"{entry.cause}; left out: {names}")
+    return entry
+
+
+def _add_live_progress(entry: Entry, run_dir: str | Path) -> Entry:
+    """Return the open `entry` with the steps of its ranks, and the time when one was last seen."""
+    pages = why.pages(run_dir)
+    steps = read_steps(run_dir, pages, records.failures(run_dir))
+    times = [entry.start, steps.get("last_time", 0), *(page["time"] for page in pages.values())]
+    return entry._replace(end=max(times), steps=steps)
+
+
+def _on_one_line(text: str) -> str:
+    return " ".join(text.split())
 
 
 def restarted(entries: Sequence[Entry]) -> list[Entry]:

@@ -27,7 +27,7 @@ MAX_ROUNDS = 4
 MAX_GROUPS = 32  # commands in one round
 MAX_MESSAGE = 300  # characters of a message of several lines
 TICK = 0.05
-_ANSWER = re.compile(r"mpitrain-node (\S+) (?:started|exit (\d+))")
+_ANSWER = re.compile(r"mpitrain-node (?P<name>\S+) (?:started|exit (?P<code>\d+))")
 _ERROR = re.compile(r"error\b|signal \d", re.IGNORECASE)  # mpiexec's last line is general advice
 
 
@@ -79,25 +79,42 @@ def run(
         return NOTHING
     with contextlib.closing(_Steps()) as steps:
         steps.start(make_step(nodes))
-        rounds = 1 if reachable else MAX_ROUNDS
-        while (pending := [n for n in nodes if n not in steps.codes]) and not interrupted():
-            silent = [node for node in pending if node not in steps.started]
-            only_silent = steps.started and len(silent) == len(pending)
-            if steps.quiet > (limits.silent if only_silent else limits.running):
+        rounds = 1
+        while pending := steps.unfinished(nodes):
+            if interrupted() or steps.have_timed_out(pending, limits):
                 break
-            is_due = rounds == 1 and silent and steps.quiet > RETRY_SECONDS
-            if reachable and rounds < MAX_ROUNDS and (is_due or not steps.are_running()):
-                rounds, left = rounds + 1, reachable()
-                nodes = [node for node in nodes if node in left]
-                again = [node for node in (silent if is_due else pending) if node in left]
-                for index in range(min(len(again), MAX_GROUPS)):
-                    steps.start(make_step(again[index::MAX_GROUPS]))
+            retries = _choose_retries(steps, pending, rounds)
+            if reachable and retries:
+                rounds += 1
+                usable = reachable()
+                nodes = [node for node in nodes if node in usable]
+                for group in _divide([node for node in retries if node in usable]):
+                    steps.start(make_step(group))
             elif steps.are_running():
                 steps.read()
             else:
                 steps.wait()
                 break
     return Result(steps.codes, steps.started, steps.message, steps.have_succeeded())
+
+
+def _choose_retries(steps: "_Steps", pending: list[str], rounds: int) -> list[str]:
+    """Return those of the `pending` nodes for which another round is due.
+
+    The second round begins for the silent nodes after RETRY_SECONDS without news. Otherwise a round
+    begins when all commands have ended, for all pending nodes.
+    """
+    if rounds >= MAX_ROUNDS:
+        return []
+    silent = [node for node in pending if node not in steps.started]
+    if rounds == 1 and silent and steps.quiet > RETRY_SECONDS:
+        return silent
+    return [] if steps.are_running() else pending
+
+
+def _divide(nodes: list[str]) -> list[list[str]]:
+    """Give each node a group of its own, or share MAX_GROUPS groups if there are more nodes."""
+    return [nodes[index::MAX_GROUPS] for index in range(min(len(nodes), MAX_GROUPS))]
 
 
 def follow(
@@ -151,6 +168,16 @@ class _Steps:
     def are_running(self) -> bool:
         return bool(self._selector.get_map())
 
+    def unfinished(self, nodes: Sequence[str]) -> list[str]:
+        return [node for node in nodes if node not in self.codes]
+
+    def have_timed_out(self, pending: Sequence[str], limits: Limits) -> bool:
+        """Return whether there has been no news for so long that `pending` are given up."""
+        is_running_somewhere = not self.started.isdisjoint(pending)
+        if is_running_somewhere or not self.started:
+            return self.quiet > limits.running
+        return self.quiet > limits.silent
+
     def read(self) -> None:
         """Wait for output, at most one tick."""
         began = run_clock.now()
@@ -163,27 +190,44 @@ class _Steps:
             text = self._partial_lines.get(key.fd, b"") + (data or b"\n")
             *lines, self._partial_lines[key.fd] = text.split(b"\n")
             for line in lines:
-                self._note(line.decode(errors="replace").strip(), key.data)
+                self._handle_line(line.decode(errors="replace").strip(), key.data)
 
-    def _note(self, line: str, step: JobStep) -> None:
-        match = _ANSWER.search(line)
+    def _handle_line(self, line: str, step: JobStep) -> None:
+        answer = _ANSWER.search(line)
         if self._is_news(line):
             self.quiet = 0.0
         elif set(line) == {"-"}:
-            self.message = " ".join(self._block or [self.message])[:MAX_MESSAGE]
-            self._block = [] if self._block is None else None
-        elif not match:
-            if self._block is not None:
-                self._block += line.split()
-            if not self.first_error and _ERROR.search(line):
-                self.first_error = line
-            self.message = line if re.search(r"\w", line) else self.message
-        elif node := step.nodes.get(match[1]):
-            if node not in (self.codes if match[2] else self.started):
-                self.quiet = 0.0
+            self._toggle_block()
+        elif answer is None:
+            self._record_message(line)
+        elif node := step.nodes.get(answer["name"]):
+            self._record_answer(node, answer["code"])
+
+    def _toggle_block(self) -> None:
+        """Begin a message of several lines, or end it and make it the last message."""
+        text = " ".join(self._block) if self._block else self.message
+        self.message = text[:MAX_MESSAGE]
+        self._block = [] if self._block is None else None
+
+    def _record_message(self, line: str) -> None:
+        if self._block is not None:
+            self._block += line.split()
+        if not self.first_error and _ERROR.search(line):
+            self.first_error = line
+        if re.search(r"\w", line):
+            self.message = line
+
+    def _record_answer(self, node: str, code: str | None) -> None:
+        """Record that the program has started on `node`, or ended with `code`.
+
+        It may run there more than once. Only the first start and the first end are news.
+        """
+        if node not in self.started:
             self.started.add(node)
-            if match[2]:
-                self.codes.setdefault(node, int(match[2]))
+            self.quiet = 0.0
+        if code is not None and node not in self.codes:
+            self.codes[node] = int(code)
+            self.quiet = 0.0
 
     def wait(self) -> None:
         _wait(self._processes)

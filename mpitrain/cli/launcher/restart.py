@@ -84,39 +84,63 @@ class Launch:
         return 0
 
     def _run_attempts(self, run_dir: Path, variables: dict[str, str], shortage: str) -> int:
+        """Start, run and judge one attempt after another; return the exit code of the launch."""
         number = 0
         while True:
-            if (shown := self._options.show_rank) and shown >= self._placement.ranks:
-                say(f"there is no rank {shown} any more: showing rank 0")
-                self._options.show_rank = 0
-            ready = self._standby and self._standby.take(self.command, lambda: bool(self._signals))
-            job = ready or self._make_job(run_dir, variables, number)
+            self._correct_shown_rank()
+            standby_job = self._take_standby()
+            job = standby_job or self._make_job(run_dir, variables, number)
             try:
                 self._announce(job, number)
             except OSError as error:
-                if ready:
-                    job.discard()
+                if standby_job:
+                    standby_job.discard()
                 return _not_started(run_dir, _unwritable(run_dir, error))
+
             with job:
-                while self._signals:
-                    signal.raise_signal(self._signals.pop(0))
-                if ready:
-                    standby.release(job)
+                self._raise_deferred_signals()
+                if standby_job:
+                    standby.release(standby_job)
                 self._standby = self._make_standby(job, variables, number + 1)
-                code = job.run(self._standby and self._standby.poll)
-                if shortage and code - 128 in (signal.SIGBUS, signal.SIGSEGV):
-                    say(f"the likely cause: {shortage}")
+                code = job.run(meanwhile=self._standby.poll if self._standby else None)
+                _explain_memory_fault(code, shortage)
                 self._record_end(job, number, code)
                 if not self._wants_restart(job, number, code):
-                    self._failed = job if code and self._options.max_restarts else None
-                    return verdict.settle(job, code, restarted=number > 0)
+                    return self._settle(job, number, code)
+
             if obstacle := self._clean_up(job, number):
-                say(f"not restarted: {obstacle}")
                 return self._give_up(job, code, obstacle)
             number += 1
-            self.command = self._placement.command(self._program, self._wrapped)
-            ranks = self._placement.ranks
-            say(f"restart {number} of {self._options.max_restarts}, on {ranks} ranks")
+            self._prepare_restart(number)
+
+    def _correct_shown_rank(self) -> None:
+        """Show rank 0 if the job has shrunk and lacks the rank of --show-rank."""
+        shown = self._options.show_rank
+        if shown and shown >= self._placement.ranks:
+            say(f"there is no rank {shown} any more: showing rank 0")
+            self._options.show_rank = 0
+
+    def _take_standby(self) -> Job | None:
+        """Return the standby ranks once they are ready, or None if new ones must be started."""
+        if self._standby is None:
+            return None
+        return self._standby.take(self.command, interrupted=lambda: bool(self._signals))
+
+    def _raise_deferred_signals(self) -> None:
+        """Pass the signals that came between two attempts to the handler of the current Job."""
+        while self._signals:
+            signal.raise_signal(self._signals.pop(0))
+
+    def _settle(self, job: Job, number: int, code: int) -> int:
+        """Leave the outcome of a launch whose final attempt is `job`; return its exit code."""
+        self._failed = job if code and self._options.max_restarts else None
+        return verdict.settle(job, code, restarted=number > 0)
+
+    def _prepare_restart(self, number: int) -> None:
+        """Make the command of attempt `number`, whose nodes may differ from those of the last."""
+        self.command = self._placement.command(self._program, self._wrapped)
+        ranks = self._placement.ranks
+        say(f"restart {number} of {self._options.max_restarts}, on {ranks} ranks")
 
     def _make_job(self, run_dir: Path, variables: dict[str, str], number: int) -> Job:
         options = self._options
@@ -227,6 +251,7 @@ class Launch:
 
     def _give_up(self, job: Job, code: int, obstacle: str) -> int:
         """Leave the outcome of a launch that `obstacle` keeps from restarting; return its code."""
+        say(f"not restarted: {obstacle}")
         timed_out = self._has_timed_out()
         self._note_interruption(job.run_dir)
         text = f"{verdict.describe(job, code)}; not restarted: {obstacle}"
@@ -243,6 +268,12 @@ def _not_started(run_dir: Path, obstacle: str) -> int:
     say(result.why)
     outcome.record(run_dir, result)
     return result.code
+
+
+def _explain_memory_fault(code: int, shortage: str) -> None:
+    """Repeat the warning about /dev/shm, if there is one, after a signal that it may explain."""
+    if shortage and code - 128 in (signal.SIGBUS, signal.SIGSEGV):
+        say(f"the likely cause: {shortage}")
 
 
 def _unwritable(run_dir: Path, error: OSError) -> str:
