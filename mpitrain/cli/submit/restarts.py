@@ -45,26 +45,55 @@ def values(run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> d
     if found["min_nodes"] == nodes:
         found["min_nodes"] = 0
     for key, value in found.items():
-        if value and (problem := _problem(key, run, site, site_name, nodes, kind)):
+        if not value:
+            continue
+        if problem := _find_problem(key, run, site, site_name, nodes=nodes, kind=kind):
             raise UsageError(f"{key}={value!r} ({_flag(key)}): {problem}")
     replaces_nodes = kind in KINDS and site.scheduler == "slurm" and not site.launch_by
     return {**found, "replaces_nodes": replaces_nodes}
 
 
-def _problem(key: str, run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> str:
+def _find_problem(key: str, run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> str:
     """Return why this job cannot use the value of `key`, with the remedy; '' if it can."""
     if key != "standby" and getattr(run, key) < 0:
         return "give a number that is not negative"
     if kind not in KINDS:
         return f"--kind={kind} runs without `mpitrain launch`, so it can only requeue; leave it out"
-    if key == "max_restarts":
-        return ""
     if key == "standby":
-        if not all(part.isidentifier() for part in re.split("[,.]", run.standby)):
-            return "give module names with commas between them, such as torch,torch._dynamo"
-        if site.launch_by:
-            return f"it does not work with the launch_by of {site_name}; remove one of the two"
-        return "" if run.max_restarts else NEEDS_RESTARTS
+        return _find_standby_problem(run, site, site_name)
+    if key == "spare_nodes":
+        return _find_spare_nodes_problem(run, site, site_name, kind)
+    if key == "min_nodes":
+        return _find_min_nodes_problem(run, site, site_name, nodes)
+    return ""
+
+
+def _find_standby_problem(run: "Run", site: "Site", site_name: str) -> str:
+    if not all(part.isidentifier() for part in re.split("[,.]", run.standby)):
+        return "give module names with commas between them, such as torch,torch._dynamo"
+    if site.launch_by:
+        return f"it does not work with the launch_by of {site_name}; remove one of the two"
+    return "" if run.max_restarts else NEEDS_RESTARTS
+
+
+def _find_spare_nodes_problem(run: "Run", site: "Site", site_name: str, kind: str) -> str:
+    if problem := _find_replacement_problem(run, site, site_name):
+        return problem
+    if kind == "chain" and not run.max_restarts:
+        return NEEDS_RESTARTS
+    return ""
+
+
+def _find_min_nodes_problem(run: "Run", site: "Site", site_name: str, nodes: int) -> str:
+    if problem := _find_replacement_problem(run, site, site_name):
+        return problem
+    if run.min_nodes > nodes:
+        return f"only {nodes} nodes train; give at most {nodes}, or raise --nodes"
+    return "" if run.max_restarts else NEEDS_RESTARTS
+
+
+def _find_replacement_problem(run: "Run", site: "Site", site_name: str) -> str:
+    """Return why the site cannot replace or leave out a failed node; '' if it can."""
     if site.scheduler != "slurm":
         return (
             f"nodes are replaced only under Slurm, and {site_name} has {site.scheduler}; leave it "
@@ -72,10 +101,6 @@ def _problem(key: str, run: "Run", site: "Site", site_name: str, nodes: int, kin
         )
     if site.launch_by and run.max_restarts:
         return f"the launch_by of {site_name} decides where the ranks run; remove one of the two"
-    if key == "min_nodes" and run.min_nodes > nodes:
-        return f"only {nodes} nodes train; give at most {nodes}, or raise --nodes"
-    if not run.max_restarts and (key == "min_nodes" or kind == "chain"):
-        return NEEDS_RESTARTS
     return ""
 
 

@@ -5,7 +5,7 @@ import importlib
 import re
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from mpitrain import config
 from mpitrain.cli.submit.render import REMEDY
@@ -42,8 +42,25 @@ def _parser() -> Any:
 def read(path: str | Path) -> dict[str, Any]:
     """Return the table in the file; raises UsageError naming the line and what is wrong with it."""
     tomllib = _parser()
+    text = _read_text(path)
+    loads = partial(tomllib.loads, parse_float=_Float)
     try:
-        text = textfile.read(resources.find(str(path)) or path, MAX_BYTES)
+        if _LONG_KEY.search(text):
+            raise textfile.BeyondLimit(textfile.TOO_DEEP)
+        table: dict[str, Any] = textfile.parse(loads, text)
+    except textfile.BeyondLimit as error:
+        raise UsageError(f"{path}: {error}; give a configuration such as {EXAMPLE}") from None
+    except tomllib.TOMLDecodeError as error:
+        _refuse_syntax(path, text, error)
+    has_older_encoding_in_value = repr(loads(textfile.plain(text))) != repr(table)
+    if has_older_encoding_in_value:
+        _refuse_older_encoding(path, text)
+    return table
+
+
+def _read_text(path: str | Path) -> str:
+    try:
+        return textfile.read(resources.find(str(path)) or path, MAX_BYTES)
     except FileNotFoundError:
         others = sorted(map(str, Path(path).parent.glob("*.toml")))
         raise UsageError(
@@ -53,23 +70,27 @@ def read(path: str | Path) -> dict[str, Any]:
         raise UsageError(
             f"{str(path)!r}: {error.strerror}; give a TOML file as {EXAMPLE}"
         ) from None
-    lines = text.split("\n")
-    loads = partial(tomllib.loads, parse_float=_Float)
-    try:
-        if _LONG_KEY.search(text):
-            raise textfile.BeyondLimit(textfile.TOO_DEEP)
-        table: dict[str, Any] = textfile.parse(loads, text)
-    except textfile.BeyondLimit as error:
-        raise UsageError(f"{path}: {error}; give a configuration such as {EXAMPLE}") from None
-    except tomllib.TOMLDecodeError as error:
-        number = re.search(r"at line (\d+)", str(error))
-        line = lines[int(number[1]) - 1].strip() if number else ""
-        if number and textfile.plain(line) != line:
-            textfile.refuse(line, f"{path}, line {number[1]}")
-        remedy = next((f"; write {plain}" for mark, plain in TYPESET.items() if mark in line), "")
-        raise UsageError(f"{path}: {error}{f': {line!r}' if line else ''}{remedy}") from None
-    if repr(loads(textfile.plain(text))) != repr(table):  # letters of an older encoding in a value
-        for index, line in enumerate(lines, 1):
-            if textfile.plain(line) != line and not line.lstrip().startswith("#"):
-                textfile.refuse(line, f"{path}, line {index}")
-    return table
+
+
+def _refuse_syntax(path: str | Path, text: str, error: Exception) -> NoReturn:
+    """Raise the parser's `error` as a UsageError, with the line and a remedy where known."""
+    message = f"{path}: {error}"
+    if position := re.search(r"at line (\d+)", str(error)):
+        number = position[1]
+        line = text.split("\n")[int(number) - 1].strip()
+        if textfile.plain(line) != line:
+            textfile.refuse(line, f"{path}, line {number}")
+        if line:
+            message += f": {line!r}"
+        remedies = [remedy for mark, remedy in TYPESET.items() if mark in line]
+        if remedies:
+            message += f"; write {remedies[0]}"
+    raise UsageError(message) from None
+
+
+def _refuse_older_encoding(path: str | Path, text: str) -> None:
+    """Raise UsageError for the first line, not a comment, with letters of an older encoding."""
+    for number, line in enumerate(text.split("\n"), 1):
+        is_comment = line.lstrip().startswith("#")
+        if textfile.plain(line) != line and not is_comment:
+            textfile.refuse(line, f"{path}, line {number}")
