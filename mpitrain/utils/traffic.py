@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 
@@ -86,28 +87,43 @@ class Traffic(_Items):
         return f", {100 * nbytes / self.dense:.1f} % of dense gradients" if self.dense else ""
 
     def __str__(self) -> str:
-        parts = [f"sent {megabytes(self.sent)} MB{self._share(self.sent)}"]
-        off_node = self.off_node or self.sent - self.within_node  # stored counts may lack it
+        return "; ".join([*self._describe_bytes(), *self._describe_method()])
+
+    def _describe_bytes(self) -> Iterator[str]:
+        yield f"sent {megabytes(self.sent)} MB{self._share(self.sent)}"
         if self.other:
-            parts.append(f"{megabytes(self.other)} MB for start, saves, evaluations and buffers")
-            parts.append(f"in total {megabytes(self.total)} MB{self._share(self.total)}")
-            off_node = self.total_off_node or off_node + self.other
+            yield f"{megabytes(self.other)} MB for start, saves, evaluations and buffers"
+            yield f"in total {megabytes(self.total)} MB{self._share(self.total)}"
+        off_node = self._estimate_total_off_node()
         if off_node < self.total:
             within = megabytes(self.total - off_node)
-            parts.append(f"{megabytes(off_node)} MB to other nodes, {within} MB within the node")
+            yield f"{megabytes(off_node)} MB to other nodes, {within} MB within the node"
+
+    def _estimate_total_off_node(self) -> int:
+        """Return the part of `total` that went to other nodes, which stored counts may lack.
+
+        Without a count, all bytes are taken to leave the node, except `within_node`.
+        """
+        if self.other and self.total_off_node:
+            return self.total_off_node
+        if self.off_node:
+            return self.off_node + self.other
+        return self.sent - self.within_node + self.other
+
+    def _describe_method(self) -> Iterator[str]:
+        """Yield the statistics of the compressor and the synchronizer that are not zero."""
         if self.encoding:
-            parts.append(f"{self.encoding:.1f} s compressing")
+            yield f"{self.encoding:.1f} s compressing"
         if self.residual:
-            parts.append(f"residual norm {self.residual:.3g}")
+            yield f"residual norm {self.residual:.3g}"
         if self.drift:
-            parts.append(f"relative replica drift {self.drift:.2g}")
+            yield f"relative replica drift {self.drift:.2g}"
         if self.gain >= 1:
-            parts.append(f"compressed exchange {self.gain:.1f} times as fast as dense")
+            yield f"compressed exchange {self.gain:.1f} times as fast as dense"
         elif self.gain:
-            parts.append(f"compressed exchange {1 / self.gain:.1f} times as slow as dense")
-            parts.append("compression does not help here")
+            yield f"compressed exchange {1 / self.gain:.1f} times as slow as dense"
+            yield "compression does not help here"
         if self.late:
-            parts.append(f"{self.late} times too late for a step")
+            yield f"{self.late} times too late for a step"
         if self.skipped:
-            parts.append(f"{self.skipped} uploads skipped")
-        return "; ".join(parts)
+            yield f"{self.skipped} uploads skipped"

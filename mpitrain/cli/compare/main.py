@@ -5,7 +5,7 @@ The ranks of a run are threads of one process. Step times are simulated, or give
 
 import sys
 from argparse import ArgumentParser, Namespace
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import product
 from math import inf
@@ -187,55 +187,106 @@ def train(spec: RunSpec) -> Run:
 
 def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
     """Train each method on `size` ranks, and print its row."""
+    _print_header(size, pool, args)
+    dense = {ranks: _get_runs(pool, args, ranks, DENSE, args.steps) for ranks in dense_sizes(size)}
+    references = {DENSE: dense[size], plots.ALONE: dense[1]}
+    dense_losses = {ranks: mean(run.final_loss for run in dense[ranks]) for ranks in dense}
+    runs = _print_rows(size, pool, args, dense_losses)
+    _print_legend(size, pool, args, dense_losses)
+    for name in args.options:
+        for remark in _remarks(size, args, name, runs[name]):
+            print(f"# {name}: {remark}")
 
-    def get_runs(name: str, steps: int, ranks: int = size) -> list[Run]:
-        specs = [run_spec(args, ranks, name, steps, seed) for seed in range(args.seeds)]
-        if steps != args.steps:
-            pool.submit(specs)
-        return [pool.result(spec) for spec in specs]
+    seconds = dict(args.timed)
+    if args.links:
+        seconds |= step_time.predict(
+            args.links, args.step, args.options, size, args.per_node, args.slow
+        )
+    timed = runs
+    if args.timed or args.as_good:
+        reached = _train_to_first_loss(size, pool, args, runs)
+        print(time_to_loss.table(reached, seconds))
+        timed = {name: result.runs for name, result in reached.items()}
+    return Results(runs=runs, seconds=seconds, timed=timed, references=references)
 
-    rates, width = args.rates, max(map(len, args.methods))
-    methods, seeds = args.options, f"{args.seeds} seed{'s' * (args.seeds > 1)}"
+
+def _get_runs(pool: TrainingPool, args: Namespace, size: int, name: str, steps: int) -> list[Run]:
+    """Wait for one run per seed. `compare` has submitted those of `args.steps` steps."""
+    specs = [run_spec(args, size, name, steps, seed) for seed in range(args.seeds)]
+    if steps != args.steps:
+        pool.submit(specs)
+    return [pool.result(spec) for spec in specs]
+
+
+def _name_width(args: Namespace) -> int:
+    return max(map(len, args.methods))
+
+
+def _print_header(size: int, pool: TrainingPool, args: Namespace) -> None:
+    seeds = f"{args.seeds} seeds" if args.seeds > 1 else f"{args.seeds} seed"
     setup = f"{size} ranks in one process, {args.steps} steps of {args.batch} samples each, {seeds}"
     pool.print(f"# {setup}; {TASKS[args.task].unit} on held-out samples, min .. max")
     columns = "loss", "", "vs. first", "accuracy", "bytes/step", "of dense", "worth"
-    pool.print(ROW.format("method".ljust(width), *columns) + "  rate" * args.tune)
-    dense = {ranks: get_runs(DENSE, args.steps, ranks) for ranks in dense_sizes(size)}
-    references = {DENSE: dense[size], plots.ALONE: dense[1]}
-    dense_losses = {ranks: mean(run.final_loss for run in dense[ranks]) for ranks in dense}
-    runs, first = {}, next(iter(methods))
-    for name in methods:
-        runs[name] = get_runs(name, args.steps)
-        rate = f"  {rates[size, name].value:g}" + EDGE * rates[size, name].at_edge
-        row = format_row(name.ljust(width), runs[name], runs[first], args.steps, dense_losses)
-        pool.print(row + rate * args.tune)
+    header = ROW.format("method".ljust(_name_width(args)), *columns)
+    if args.tune:
+        header += "  rate"
+    pool.print(header)
+
+
+def _print_rows(
+    size: int, pool: TrainingPool, args: Namespace, dense_losses: dict[int, float]
+) -> dict[str, list[Run]]:
+    """Print the row of each method as soon as its runs have finished; return those by method."""
+    runs = {}
+    first = next(iter(args.options))
+    for name in args.options:
+        runs[name] = _get_runs(pool, args, size, name, args.steps)
+        label = name.ljust(_name_width(args))
+        row = format_row(label, runs[name], runs[first], args.steps, dense_losses)
+        if args.tune:
+            rate = args.rates[size, name]
+            row += f"  {rate.value:g}{EDGE if rate.at_edge else ''}"
+        pool.print(row)
+    return runs
+
+
+def _print_legend(
+    size: int, pool: TrainingPool, args: Namespace, dense_losses: dict[int, float]
+) -> None:
     scale = ", ".join(f"{loss:.3f} on {ranks}" for ranks, loss in dense_losses.items())
     pool.print(f"# worth: the ranks that dense training needs for the same loss; it has {scale}")
-    if any(rates[size, name].at_edge for name in methods):
+    if any(args.rates[size, name].at_edge for name in args.options):
         pool.print(
             f"# {EDGE} the highest or lowest rate tried; to search further, give it as --rate"
         )
-    for name, options in methods.items():
-        if args.warnings[name]:
-            print(f"# {name}: {args.warnings[name]}")
-        if (start := getattr(options.get("synchronizer"), "start", 0)) >= args.steps:
-            print(f"# {name}: all steps are in its dense warm-up; lower start={start}")
-        if size > 1 and not runs[name][0].sent[-1]:
-            print(f"# {name}: no round ended before the final, uncounted exchange; raise --steps")
-        if hasattr(options.get("synchronizer"), "gap"):
-            gap = options["synchronizer"].gap(size)
-            effect = f"each exchange brings the replicas {100 * gap:.0f} % closer"
-            print(f"# {name}: {effect} (spectral gap {gap:.3f})")
-    seconds = dict(args.timed)
-    if args.links:
-        seconds |= step_time.predict(args.links, args.step, methods, size, args.per_node, args.slow)
-    if not (args.timed or args.as_good):
-        return Results(runs, seconds, runs, references)
-    until = partial(time_to_loss.train_until, mean(run.final_loss for run in runs[first]))
-    reached = {name: until(args.steps, runs[name], partial(get_runs, name)) for name in methods}
-    print(time_to_loss.table(reached, seconds))
-    timed = {name: result.runs for name, result in reached.items()}
-    return Results(runs, seconds, timed, references)
+
+
+def _remarks(size: int, args: Namespace, name: str, runs: list[Run]) -> Iterator[str]:
+    """Yield what a reader must know to judge the row of the method `name`."""
+    if args.warnings[name]:
+        yield args.warnings[name]
+    synchronizer = args.options[name].get("synchronizer")
+    start = getattr(synchronizer, "start", 0)
+    if start >= args.steps:
+        yield f"all steps are in its dense warm-up; lower start={start}"
+    if size > 1 and not runs[0].sent[-1]:
+        yield "no round ended before the final, uncounted exchange; raise --steps"
+    if hasattr(synchronizer, "gap"):
+        gap = synchronizer.gap(size)
+        yield f"each exchange brings the replicas {100 * gap:.0f} % closer (spectral gap {gap:.3f})"
+
+
+def _train_to_first_loss(
+    size: int, pool: TrainingPool, args: Namespace, runs: dict[str, list[Run]]
+) -> dict[str, time_to_loss.Reached]:
+    """Find out, with longer runs if needed, when each method reaches the loss of the first."""
+    first = next(iter(runs))
+    target = mean(run.final_loss for run in runs[first])
+    reached = {}
+    for name in runs:
+        get_runs = partial(_get_runs, pool, args, size, name)
+        reached[name] = time_to_loss.train_until(target, args.steps, runs[name], get_runs)
+    return reached
 
 
 def format_row(
