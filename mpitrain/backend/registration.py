@@ -106,11 +106,11 @@ def _connect(original: Any, url: str, **options: Any) -> Iterator[_Connection]:
 
     The first of these that applies connects the ranks:
 
-        our backend is named                            a store over MPI
-        the program needs no help (`_may_take_over`)    `original`, torch's handler
-        no backend is named, and ours suits             a store over MPI
-        torch lacks an address that all ranks reach     torch's store, found over MPI
-        otherwise                                       `original`, on the loopback if that suffices
+        our backend is named                           `_connect_over_mpi`
+        `_may_take_over` is false                      `original`, torch's handler
+        no backend is named, and ours suits            `_connect_over_mpi`
+        torch lacks an address that all ranks reach    `_connect_over_tcp`
+        otherwise                                      `original`, on the loopback if that suffices
     """
     import torch.distributed as dist
 

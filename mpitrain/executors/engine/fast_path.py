@@ -33,7 +33,7 @@ def enqueue(engine: Engine, lane: Lane, operation: Any, blocking: int, started: 
     A blocking caller becomes the driver. A non-blocking operation also starts on this thread if
     there is no driver and nothing is queued, because waking a thread takes longer.
 
-    With `started`, native/again.c has started it already. The first case that applies:
+    With `started`, the caller has started it already. The first case that applies:
 
         started, not blocking, and its plan rests    it becomes the resting operation
         blocking, `single`, and the engine is idle   this thread drives it alone
