@@ -230,7 +230,8 @@ class BucketReducer:
 
         A GPU's allocator would not reuse that memory while the host is ahead of the collectives.
         """
-        count, (dtype, device, _) = bucket.span.numel(), bucket.kind
+        count = bucket.span.numel()
+        dtype, device, _ = bucket.kind
         allocation = None
         if len(self._in_flight) == DENSE_IN_FLIGHT:
             allocation = self._complete_oldest().allocation

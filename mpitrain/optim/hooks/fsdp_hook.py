@@ -256,26 +256,37 @@ class ShardReducer:
             self._launch(bucket)
 
     def _launch(self, bucket: Bucket) -> None:
-        strategy, (dtype, device, compressor, *_) = self._strategy, bucket.kind
+        strategy = self._strategy
+        _, _, compressor, *_ = bucket.kind
         self._writers.wait()
         with self._own_stream():
             if not self._in_flight:
                 strategy.transport.begin(self._layout, self.accumulating)
                 for slot in self._layout.slots:
                     slot.used = False
-            values = torch.empty(len(bucket.span), dtype=dtype, device=device)
-            views, end = {}, 0
-            for slot in bucket.slots:
-                start = slot.view.storage_offset() - bucket.span.storage_offset()
-                views[slot] = values[start : start + slot.view.numel()].view(slot.view.shape)
-                if slot in self._held:
-                    values[end:start].zero_()  # padding, and unused parameters
-                    views[slot].copy_(self._held.pop(slot))
-                    end, slot.used = start + slot.view.numel(), True
-            values[end:].zero_()
-            self._in_flight[bucket] = strategy.transport.start_on(bucket.parts[0], values), views
+            values, views = self._fill(bucket)
+            work = strategy.transport.start_on(bucket.parts[0], values)
+            self._in_flight[bucket] = work, views
             if compressor is not None:
                 strategy.advance()
+
+    def _fill(self, bucket: Bucket) -> tuple[Tensor, dict[Slot, Tensor]]:
+        """Move a bucket's held gradients into new memory. Return it, and a view for each slot."""
+        dtype, device, *_ = bucket.kind
+        values = torch.empty(len(bucket.span), dtype=dtype, device=device)
+        views = {}
+        written = 0  # elements
+        for slot in bucket.slots:
+            start = slot.view.storage_offset() - bucket.span.storage_offset()
+            end = start + slot.view.numel()
+            views[slot] = values[start:end].view(slot.view.shape)
+            if slot in self._held:
+                values[written:start].zero_()  # padding, and unused parameters
+                views[slot].copy_(self._held.pop(slot))
+                slot.used = True
+                written = end
+        values[written:].zero_()
+        return values, views
 
     def _own_stream(self) -> Any:
         if self._stream is None:
@@ -285,7 +296,8 @@ class ShardReducer:
 
     def _wait(self) -> dict[Slot, Tensor]:
         """Wait for all buckets in flight, and return their averaged gradients."""
-        in_flight, self._in_flight, means = self._in_flight, {}, {}
+        in_flight, self._in_flight = self._in_flight, {}
+        means = {}
         with self._own_stream():
             for work, views in in_flight.values():
                 work.wait()

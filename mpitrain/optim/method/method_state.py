@@ -62,8 +62,11 @@ class MethodState:
     def __init__(
         self, comm: Comm, names: Sequence[str], options: Options, carryover: ResidualCarryover
     ) -> None:
-        self._comm, self._names, self._carryover = comm, names, carryover
-        self._options, self._traits = options, traits_of(options["synchronizer"])
+        self._comm = comm
+        self._names = names
+        self._carryover = carryover
+        self._options = options
+        self._traits = traits_of(options["synchronizer"])
         self.parts: list[tuple[str, Any]] = []  # (kind, per-parameter state)
         self.averaged = True  # whether all ranks hold the same state
         self._loaded: State = {}  # for parts that the synchronizer creates later
@@ -88,8 +91,11 @@ class MethodState:
         codecs: dict[int, compressors.Compressor],
         model_average: ModelAverage,
     ) -> None:
-        self._optimizer, self._rounds, self._transport = optimizer, rounds, transport
-        self._codecs, self._model_average = codecs, model_average
+        self._optimizer = optimizer
+        self._rounds = rounds
+        self._transport = transport
+        self._codecs = codecs
+        self._model_average = model_average
         if self.template and _is_trained(optimizer):  # as after a dense warm-up
             LOG.info("the optimizer was trained before, and its new method starts with empty state")
             self.expect_nothing()
@@ -191,7 +197,8 @@ class MethodState:
         self._is_new = False
         if not self.expected:
             return
-        missing, self.expected = " and ".join(sorted(self.expected)), set()
+        missing = " and ".join(sorted(self.expected))
+        self.expected = set()
         if _is_trained(self._optimizer):
             warn_once(
                 "the optimizer's state was loaded, but not the method's, which starts with empty "
@@ -334,7 +341,9 @@ class MethodState:
         common = {key: value for key, value in state.items() if key not in ("ranks", "shards")}
         state = from_own_key(state.get("ranks", {}), self._place(state)) or common
         names = dict(zip(state["names"], self._names, strict=False))
-        owner, rank, size = state["owner"], self._comm.rank, self._comm.size
+        owner = state["owner"]
+        rank = self._comm.rank
+        size = self._comm.size
         copied = renamed(self._copy(state), names)
         if owner and self.division and (residuals := copied["kept"].get("moves")):
             # A rank's own residuals are partial, also those of an undivided run.
@@ -371,22 +380,25 @@ class MethodState:
 
         Every rank warns, so that a filter that raises lets all of them load in another way.
         """
-        rounds = state.get("rounds", {})
-        progress = rounds.get("way", {})
         for kind in self._empty_kinds(state):
-            if kind == outer_momentum.KIND:
-                ended = rounds.get("steps", 0) > self._traits.start and "age" not in progress
-                counts, what = ended or progress.get("rounds"), kind
-            else:
-                used = any(self._uses(kind, "", index) for index in self._codecs)
-                counts, what = used and state["kept"].get(kind, {}).get(STEPS_KEY), "residuals"
-            if counts:
+            if self._counts_rounds(state, kind):
+                what = kind if kind == outer_momentum.KIND else "residuals"
                 warn(
                     f"the loaded state counts finished rounds but has no {what}, so zeros are "
                     "used: dcp.load reads only the tensors that its template already has. Load "
                     "this checkpoint with stateful().load(checkpoint_id, key), on all ranks",
                     ResultWarning,
                 )
+
+    def _counts_rounds(self, state: dict[str, Any], kind: str) -> bool:
+        """Say whether `state` counts finished rounds, which would have left tensors of `kind`."""
+        if kind != outer_momentum.KIND:
+            is_used = any(self._uses(kind, "", index) for index in self._codecs)
+            return is_used and bool(state["kept"].get(kind, {}).get(STEPS_KEY))
+        rounds = state.get("rounds", {})
+        progress = rounds.get("way", {})
+        is_after_round = rounds.get("steps", 0) > self._traits.start and "age" not in progress
+        return bool(is_after_round or progress.get("rounds"))
 
     def _uses(self, kind: str, note: str, index: int) -> bool:
         """Say whether saved state of this kind is of use for parameter number `index`."""

@@ -57,11 +57,16 @@ class ModelAverage:
         meter: Meter | None = None,
         sum_over_shards: Callable[[Tensor], object] = lambda values: None,
     ) -> None:
-        self._exit_check, self._sum_over_shards = exit_check, sum_over_shards
+        self._exit_check = exit_check
+        self._sum_over_shards = sum_over_shards
         self._meter = meter or Meter(comm.size)
-        self._unmetered_comm, self._comm = comm, metered(comm, self._meter)
-        self._rounds, self._buffers = rounds, buffers
-        self._model, self._trained, self._shardings = model, trained, shardings
+        self._unmetered_comm = comm
+        self._comm = metered(comm, self._meter)
+        self._rounds = rounds
+        self._buffers = buffers
+        self._model = model
+        self._trained = trained
+        self._shardings = shardings
         self._params = {name: p for name, p in {**others, **trained}.items() if holds_floats(p)}
         self._initial: dict[str, int] | None = None  # digests of `others` at the first local step
         self._restore_generators: Callable[[], None] | None = None  # set within `temporarily`
@@ -203,7 +208,8 @@ class ModelAverage:
         """Replace the mean that was saved with `state`. Other weights are the program's choice."""
         self._exit_check.clear()
         if self._restore_generators is not None:  # keep what a load inside the block restores
-            self._tensors, self._restore_generators = {}, lambda: None
+            self._tensors = {}
+            self._restore_generators = lambda: None
         named = {**self._params, **self._named_buffers()}
         tensors = {unwrapped_name(name): tensor for name, tensor in named.items()}
         state = {unwrapped_name(name): saved for name, saved in state.items()}
@@ -267,7 +273,8 @@ class ModelAverage:
 
     def _average_exactly(self, tensors: Named) -> None:
         meter = self._meter
-        nbytes, off_node = meter.other, meter.other_off_node
+        nbytes = meter.other
+        off_node = meter.other_off_node
         self._exact_nbytes = self._average(tensors, self._comm)
         self._cost = meter.other - nbytes, meter.other_off_node - off_node
 
@@ -282,7 +289,9 @@ class ModelAverage:
             unchanged = self._unchanged(self._replica)
             _write(self._tensors, {name: self._replica[name] for name in unchanged})
         self.rewind_generators()
-        self._tensors, self._replica, self._restore_generators = {}, {}, None
+        self._tensors = {}
+        self._replica = {}
+        self._restore_generators = None
 
     def _mode_dependent(self) -> list[Module]:
         """Return the modules with trained weights and a `train` method of their own."""

@@ -34,7 +34,8 @@ class ResidualCarryover:
     """The residuals that one rank has yet to apply to `params`. scale() is the loss scale."""
 
     def __init__(self, params: Sequence[Tensor], scale: Callable[[], float]) -> None:
-        self._params, self._scale = params, scale
+        self._params = params
+        self._scale = scale
         self._residuals: dict[Key, Tensor] = {}
         self.pending: set[Key] = set()
         self.added: set[Key] = set()  # to the current gradients, which zero_grad() may discard
@@ -70,7 +71,9 @@ class ResidualCarryover:
 
     def replace(self, old: "ResidualCarryover | None" = None) -> None:
         """Drop all residuals, and take those that `old` has for the same parameters."""
-        self._residuals, self.pending, self.added = {}, set(), set()
+        self._residuals = {}
+        self.pending = set()
+        self.added = set()
         indices = {id(param): index for index, param in enumerate(self._params)}
         for (kind, index), residual in old._residuals.items() if old else ():
             if old and (new := indices.get(id(old._params[index]))) is not None:
@@ -84,7 +87,8 @@ class ResidualCarryover:
     def average(self, mean: Callable[[Tensor], None]) -> None:
         """Average the residuals over the ranks with the in-place all-reduce `mean`."""
         for key in sorted(self._residuals):
-            param, residual = self._params[key[1]], self._residuals.pop(key)
+            param = self._params[key[1]]
+            residual = self._residuals.pop(key)
             dtype = torch.promote_types(param.dtype, torch.float32)
             flat = torch.zeros(param.numel(), dtype=dtype, device=param.device)
             if residual is not APPLIED:
