@@ -34,6 +34,15 @@ CLI_LAYERS = [  # the same rule within cli/
     {"doctor", "advise"},
     {"__init__", "inspect", "tuning", "compare"},
 ]
+COMPRESSOR_LAYERS = [  # as in compressors/__init__.py; a file may also import from its own layer
+    {"protocol", "compat", "formats", "stats"},
+    {"native", "triton_kernels", "fused", "int8_blocks", "sweeps"},
+    {"rows"},
+    {"exchange", "pipeline"},
+    {"*"},  # the compressors: any other file
+    {"selection", "error_feedback", "hierarchical"},
+    {"__init__"},
+]
 # Third-party imports, by the longest matching module name. None: any.
 THIRD_PARTY = {
     "": {"numpy", "mpi4py", "torch", "h5py"},
@@ -114,6 +123,37 @@ def wrong_imports(module, tree):
         if not allowed:
             wrong.add(name)
     return wrong
+
+
+def imported_modules(tree, trees):
+    """Return the modules among `trees` that a source imports, anywhere in it."""
+    names = {name.removeprefix("mpitrain.") for name in imported(tree)}
+    packages = {name.rpartition(".")[0] for name in names - trees.keys()}
+    return (names | packages) & trees.keys()
+
+
+def reachable_modules(start, trees):
+    """Return the modules that `start` imports, directly or through others."""
+    reached, pending = set(), [start]
+    while pending:
+        new = imported_modules(trees[pending.pop()], trees) - reached
+        reached |= new
+        pending += new
+    return reached
+
+
+def compressor_modules():
+    """Return the trees of compressors/ by name. Its __init__.py has the name that imports it."""
+    return {
+        name.removesuffix(".__init__"): tree
+        for name, tree in modules()
+        if name.startswith("compressors.")
+    }
+
+
+def compressor_layer(module):
+    level = {part: number for number, layer in enumerate(COMPRESSOR_LAYERS) for part in layer}
+    return level.get(module.partition(".")[2] or "__init__", level["*"])
 
 
 def reads_environment(tree):
@@ -197,15 +237,24 @@ def test_the_project_itself_uses_no_old_import_path():
     "start", ["comm.nccl", "comm.nccl_collectives", "executors.devices.launch_order"]
 )
 def test_the_nccl_files_are_in_no_import_cycle(start):
-    trees = dict(modules())
-    reached, pending = set(), [start]
-    while pending:
-        names = {name.removeprefix("mpitrain.") for name in imported(trees[pending.pop()])}
-        names |= {name.rpartition(".")[0] for name in names}
-        new = (names & trees.keys()) - reached
-        reached |= new
-        pending += new
+    reached = reachable_modules(start, dict(modules()))
     assert reached and start not in reached
+
+
+def test_the_compressors_are_in_no_import_cycle():
+    trees = compressor_modules()
+    assert "compressors.triton_kernels" in reachable_modules("compressors", trees)
+    assert not [name for name in trees if name in reachable_modules(name, trees)]
+
+
+def test_the_compressors_import_from_no_higher_layer():
+    trees = compressor_modules()
+    assert not [
+        (name, target)
+        for name, tree in trees.items()
+        for target in imported_modules(tree, trees)
+        if compressor_layer(target) > compressor_layer(name)
+    ]
 
 
 def test_classes_share_a_name_only_with_the_protocol_that_they_implement():

@@ -1,6 +1,24 @@
 """Gradient compressors. Each has one entry in `TABLE`.
 
 A name selects the defaults, `compressor="top_k"`, and an object sets options, `TopK(0.05)`.
+
+The files form layers. None imports from a row above its own, and there is no import cycle.
+
+    buckets       selection         which parameter gets which compressor
+                  error_feedback    the residuals, and other state between steps
+                  hierarchical      compresses between nodes only
+    compressors   cast, quantizers, top_k, ...    each names its exchange, as `talk`
+    exchange      exchange          the collectives that average encoded values, as generators
+                  pipeline          runs such generators on real ranks
+    codec calls   rows              encodes and decodes the chunks of all ranks, by kernel or torch
+    kernels       native            binds the C kernels
+                  triton_kernels    the GPU kernels; the only file that imports Triton
+                  fused             checks and launches these, and imports them on first use
+                  sweeps            elementwise passes as one kernel of either kind
+                  int8_blocks       state in 8 bits, which the sweeps read and write
+    definitions   protocol, compat  the interface of a compressor
+                  formats           the constants that codecs and kernels share
+                  stats             counts the bytes sent
 """
 
 from collections.abc import Mapping

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from mpitrain import config
+from mpitrain.compressors.formats import BLOCK
 from mpitrain.compressors.protocol import Gaps, Residual, hash_word
 from mpitrain.utils.log import get_logger
 
-BLOCK = 256  # values per scale of a block quantizer, and per program of a kernel
 DEVICE_TYPE = "cuda"  # ROCm too
 DTYPES = torch.float32, torch.bfloat16
 MAX_COUNT = 1 << 33  # ROCm launches fewer than 2^32 threads, and a block takes 64
@@ -78,7 +78,7 @@ class Kernels(NamedTuple):
 
 def launch(name: str, programs: int, like: Tensor, arguments: tuple[Any, ...]) -> None:
     """Launch a kernel of `triton_kernels` on the current stream of the device of `like`."""
-    from mpitrain.compressors import triton_kernels
+    from mpitrain.compressors import triton_kernels  # imports Triton, which is optional
 
     kernel = getattr(triton_kernels, name)[(programs,)]
     with torch.cuda.device_of(like):

@@ -16,9 +16,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from mpitrain.compressors.fused import BLOCK
+from mpitrain.compressors.formats import BLOCK, MIN_EXPONENT
 
-MIN_EXPONENT = 27  # of a scale, with float32's bias; products with it must not become denormal
 CPU_CHUNK, DEVICE_CHUNK = 1 << 17, 1 << 22  # values for which torch holds temporary floats at once
 
 

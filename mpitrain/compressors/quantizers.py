@@ -7,7 +7,6 @@ A non-finite value makes its whole block non-finite, on all ranks.
 
 from abc import abstractmethod
 from dataclasses import dataclass, field, replace
-from enum import IntEnum
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -15,7 +14,8 @@ from torch import Tensor
 
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
-from mpitrain.compressors.fused import BLOCK, Kernels, divide_
+from mpitrain.compressors.formats import BLOCK, Rule
+from mpitrain.compressors.fused import Kernels, divide_
 from mpitrain.compressors.protocol import Residual
 from mpitrain.compressors.rows import RowCodec, mix_seeds
 from mpitrain.config import check_choice
@@ -23,15 +23,6 @@ from mpitrain.errors import UsageError
 
 ROUNDINGS = ("nearest", "stochastic")
 _ZERO_POINT = {4: 8, 2: 1}  # by bit width: added to make the integers unsigned
-
-
-class Rule(IntEnum):
-    """How the scale of a block is chosen. The values match native/blocks.c."""
-
-    LARGEST = 0  # the largest magnitude maps to the largest integer
-    LENGTH = 1  # the L2 norm maps to the largest integer
-    AVERAGE = 2  # the mean magnitude of the nonzero values; the integers are signs
-    ONE = 3  # 1; the integers are signs
 
 
 class Grid(NamedTuple):

@@ -22,12 +22,11 @@ from mpitrain._compat import talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.cast import BF16
 from mpitrain.compressors.exchange import cached_bounds, send_from_owners, send_to_owners, two_step
+from mpitrain.compressors.formats import BLOCK, GROUP, GROUPS, INT1_GAIN
 from mpitrain.compressors.fused import Kernels
 from mpitrain.compressors.protocol import Codec, ExchangeSteps, RankContext, Residual, Segments
-from mpitrain.compressors.quantizers import BLOCK, pairwise_sum, reseeded, to_blocks
+from mpitrain.compressors.quantizers import pairwise_sum, reseeded, to_blocks
 from mpitrain.compressors.rows import RowCodec, average_rows, kernels_for
-
-GROUPS, GROUP = 8, BLOCK // 8  # a block has 8 groups of 32 values
 
 
 class SignBits(RowCodec):
@@ -191,9 +190,7 @@ class Int1(ScaledSigns):
     """
 
     limit: float = field(default=torch.inf, init=False, repr=False)
-    # This keeps the norm of normally distributed values. The mean magnitude has the least error,
-    # but leaves a third of each value for later rounds, and momentum amplifies such a lag.
-    gain: ClassVar[float] = 1.25
+    gain: ClassVar[float] = INT1_GAIN
     node_split: ClassVar[str] = "elements"
     small = BF16()
 

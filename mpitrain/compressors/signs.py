@@ -9,8 +9,9 @@ from torch import Tensor
 from mpitrain._compat import renamed_members, talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
+from mpitrain.compressors.formats import BLOCK, Rule
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
-from mpitrain.compressors.quantizers import BLOCK, Blocks, Grid, Int8, Rule, pairwise_sum, to_blocks
+from mpitrain.compressors.quantizers import Blocks, Grid, Int8, pairwise_sum, to_blocks
 from mpitrain.compressors.rows import RowCodec
 
 

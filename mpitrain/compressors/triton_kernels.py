@@ -14,16 +14,16 @@ from typing import Any
 import triton
 import triton.language as tl
 
-from mpitrain.compressors import fused, int8_blocks, quantizers, sign_bits
+from mpitrain.compressors import formats
 
-BLOCK = tl.constexpr(fused.BLOCK)
-LENGTH = tl.constexpr(quantizers.Rule.LENGTH.value)
-AVERAGE = tl.constexpr(quantizers.Rule.AVERAGE.value)
-ONE = tl.constexpr(quantizers.Rule.ONE.value)
-GROUPS = tl.constexpr(sign_bits.GROUPS)
-GROUP = tl.constexpr(sign_bits.GROUP)
-GAIN = tl.constexpr(sign_bits.Int1.gain)
-MIN_EXPONENT = tl.constexpr(int8_blocks.MIN_EXPONENT)
+BLOCK = tl.constexpr(formats.BLOCK)
+LENGTH = tl.constexpr(formats.Rule.LENGTH.value)
+AVERAGE = tl.constexpr(formats.Rule.AVERAGE.value)
+ONE = tl.constexpr(formats.Rule.ONE.value)
+GROUPS = tl.constexpr(formats.GROUPS)
+GROUP = tl.constexpr(formats.GROUP)
+GAIN = tl.constexpr(formats.INT1_GAIN)
+MIN_EXPONENT = tl.constexpr(formats.MIN_EXPONENT)
 
 
 def _kernel(function: Any) -> Any:
