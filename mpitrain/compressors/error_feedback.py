@@ -1,7 +1,7 @@
 """Applies error feedback, and stores its residuals and other compressor state between steps.
 
 Error feedback adds what a compressor did not send (the residual) to the next step's gradients.
-`synchronizers.transports.compressed` calls it for each bucket.
+`CompressedTransport._reduce` in `synchronizers.transports.compressed` applies it to each bucket.
 
 A backward pass encodes its gradients before it is known whether the step will happen: GradScaler
 may skip it, or the program may clear the gradients. Writes are therefore pending until `commit`.
@@ -12,6 +12,7 @@ Methods do not communicate unless they say so.
 from collections import ChainMap, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -20,7 +21,14 @@ from torch import Tensor
 from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.compressors.int8_blocks import Int8Blocks
-from mpitrain.compressors.protocol import Compressor, ExchangeSteps, RankContext, Segment, traits_of
+from mpitrain.compressors.protocol import (
+    Compressor,
+    ExchangeSteps,
+    RankContext,
+    Residual,
+    Segment,
+    traits_of,
+)
 from mpitrain.compressors.sign_bits import Int1, talk_with_residual
 from mpitrain.compressors.sweeps import sweep
 from mpitrain.errors import ResultWarning
@@ -72,6 +80,14 @@ class NarrowSpans(NamedTuple):
         return [tensor for blocks in self.blocks for tensor in blocks]
 
 
+class FeedbackExchange(NamedTuple):
+    """What remains of an exchange after `ErrorFeedback.add_residual`."""
+
+    talk: Callable[..., ExchangeSteps]  # takes the place of the compressor's, with its arguments
+    residual: Residual  # the argument of `talk` that receives what is not sent
+    keep_residual: Callable[[], None]  # to be called when `talk` has ended
+
+
 def needs_residual_memory(compressor: Compressor) -> bool:
     """Say whether an exchange with `NarrowSpans` holds a float copy of them until it ends."""
     return compressor.feedback and type(compressor) is not Int1
@@ -94,82 +110,123 @@ class ErrorFeedback:
         segments: Sequence[Segment],
         context: RankContext,
     ) -> ExchangeSteps:
-        """Compress and average `values`. `spans` comes from `ResidualBuffer.take_spans`."""
+        """Add the residual, run `exchange` and keep the new residual, as one generator."""
+        feedback = self.add_residual(exchange, compressor, values, spans, segments, context)
+        yield from feedback.talk(compressor, values, feedback.residual, segments, context)
+        feedback.keep_residual()
+
+    def add_residual(
+        self,
+        talk: Callable[..., ExchangeSteps],
+        compressor: Compressor,
+        values: Tensor,
+        spans: Spans | NarrowSpans | None,
+        segments: Sequence[Segment],
+        context: RankContext,
+    ) -> FeedbackExchange:
+        """Add the previous residual to `values`, and return the rest of their exchange by `talk`.
+
+        `spans` comes from `ResidualBuffer.take_spans`, and is None without error feedback.
+        Residuals are stored without the loss scale, which `values` have.
+
+        An unused segment sends zeros, and its residual waits for a later step: the optimizer may
+        skip that parameter, which would lose the residual.
+        """
+        if spans is None:
+            return FeedbackExchange(talk, None, _keep_nothing)
         if isinstance(spans, NarrowSpans):
-            yield from self._run_narrow(exchange, compressor, values, spans, segments, context)
-            return
+            return self._add_narrow_residual(talk, compressor, values, spans, segments, context)
+        return self._add_float_residual(talk, compressor, values, spans, segments, context)
+
+    def _add_float_residual(
+        self,
+        talk: Callable[..., ExchangeSteps],
+        compressor: Compressor,
+        values: Tensor,
+        spans: Spans,
+        segments: Sequence[Segment],
+        context: RankContext,
+    ) -> FeedbackExchange:
         previous, residual, decay = spans
+        scale = context.scale
         unused = [slice(segment.begin, segment.end) for segment in segments if not segment.used]
         postponed = [(where, previous[where] * decay) for where in unused]
-        can_fuse = previous is residual and not unused and exchange == compressor.talk
-        if can_fuse and (talk := talk_with_residual(compressor, values, decay, context.scale)):
-            exchange = talk
-        elif decay == 1:
-            values.add_(previous, alpha=context.scale)
-        else:
-            sweep(_add_decayed, values, previous, decay, float(context.scale))
-        for where in unused:  # the optimizer may skip this parameter, which would lose its residual
-            values[where] = 0
-        yield from self._watch(exchange, compressor, values, residual, segments, context)
-        if context.scale != 1:
-            residual.div_(context.scale)
-        for where, rest in postponed:
-            residual[where].add_(rest)
 
-    def _run_narrow(
+        can_fuse = previous is residual and not unused and talk == compressor.talk
+        fused_talk = talk_with_residual(compressor, values, decay, scale) if can_fuse else None
+        if fused_talk is not None:  # it adds the residual as it encodes
+            talk = fused_talk
+        elif decay == 1:
+            values.add_(previous, alpha=scale)
+        else:
+            sweep(_add_decayed, values, previous, decay, float(scale))
+        for where in unused:
+            values[where] = 0
+
+        def keep_residual() -> None:
+            if scale != 1:
+                residual.div_(scale)
+            for where, waiting in postponed:
+                residual[where].add_(waiting)
+
+        if self._is_check_due(compressor, context):
+            talk = partial(self._talk_and_measure, talk)
+        return FeedbackExchange(talk, residual, keep_residual)
+
+    def _add_narrow_residual(
         self,
-        exchange: Callable[..., ExchangeSteps],
+        talk: Callable[..., ExchangeSteps],
         compressor: Compressor,
         values: Tensor,
         spans: NarrowSpans,
         segments: Sequence[Segment],
         context: RankContext,
-    ) -> ExchangeSteps:
-        pairs, scale = list(zip(segments, spans.blocks, strict=True)), float(context.scale)
+    ) -> FeedbackExchange:
+        stored = list(zip(segments, spans.blocks, strict=True))
+        scale = float(context.scale)
+        for segment, blocks in stored:
+            if segment.used:
+                sweep(_add_blocks, None, values[segment.begin : segment.end], blocks, scale)
+            else:
+                values[segment.begin : segment.end] = 0
 
         def store(residual: Tensor) -> None:
-            for segment, blocks in pairs:
+            for segment, blocks in stored:
                 own = residual[segment.begin : segment.end]
                 if not segment.used:
                     sweep(_add_blocks, None, own, blocks, scale)
                 sweep(_store_blocks, None, own, blocks, 1 / scale)
 
-        for segment, blocks in pairs:
-            if segment.used:
-                sweep(_add_blocks, None, values[segment.begin : segment.end], blocks, scale)
-            else:  # its residual waits, as in `run`
-                values[segment.begin : segment.end] = 0
-        if needs_residual_memory(compressor):
-            residual = torch.zeros_like(values)
-            yield from self._watch(exchange, compressor, values, residual, segments, context)
-            store(residual)
-            return
-        # Once `Int1` has encoded the values, their memory is free until it decodes the mean.
-        steps = exchange(compressor, values, values, segments, context)
-        all_gather = steps.send((yield next(steps)))
-        store(values)
-        with suppress(StopIteration):
-            steps.send((yield all_gather))
+        if not needs_residual_memory(compressor):
+            # Once `Int1` has encoded the values, their memory is free until it decodes the mean.
+            return FeedbackExchange(partial(_talk_and_store, talk, store), values, _keep_nothing)
+        residual = torch.zeros_like(values)
+        if self._is_check_due(compressor, context):
+            talk = partial(self._talk_and_measure, talk)
+        return FeedbackExchange(talk, residual, partial(store, residual))
 
-    def _watch(
+    def _is_check_due(self, compressor: Compressor, context: RankContext) -> bool:
+        """Return whether this rank is to see in this step whether the residual grows."""
+        interval = EARLY_CHECK_STEPS if context.turn < CHECK_STEPS else CHECK_STEPS
+        if (context.turn + 1) % interval != 0 or context.rank != 0:
+            return False
+        return not (self._warned or traits_of(compressor).bounded_residual)
+
+    def _talk_and_measure(
         self,
-        exchange: Callable[..., ExchangeSteps],
+        talk: Callable[..., ExchangeSteps],
         compressor: Compressor,
         values: Tensor,
         residual: Tensor,
         segments: Sequence[Segment],
         context: RankContext,
     ) -> ExchangeSteps:
-        """Run `exchange`, and in some steps see whether the residual grows."""
-        step = context.turn
-        check = (step + 1) % (EARLY_CHECK_STEPS if step < CHECK_STEPS else CHECK_STEPS) == 0
-        check &= context.rank == 0 and not (self._warned or traits_of(compressor).bounded_residual)
-        norm = torch.linalg.vector_norm(values) if check else None
-        yield from exchange(compressor, values, residual, segments, context)
-        if norm is not None:
-            self._check_earlier_steps(context)
-            norms = torch.stack([norm, torch.linalg.vector_norm(residual)]) / context.scale
-            self._unread.append((step, compressor, HostCopy(norms)))
+        """Run `talk`, and record the norms of its input and residual for a later step to check."""
+        norm = torch.linalg.vector_norm(values)
+        yield from talk(compressor, values, residual, segments, context)
+        self._check_earlier_steps(context)
+        norms = torch.stack([norm, torch.linalg.vector_norm(residual)]) / context.scale
+        self._unread.append((context.turn, compressor, HostCopy(norms)))
 
     def _check_earlier_steps(self, context: RankContext) -> None:
         """Reading the norms of the current step would make the host wait for a GPU."""
@@ -200,6 +257,27 @@ class ErrorFeedback:
                 ResultWarning,
                 stacklevel=2,
             )
+
+
+def _keep_nothing() -> None:
+    """There is no residual, or the exchange has stored it."""
+
+
+def _talk_and_store(
+    talk: Callable[..., ExchangeSteps],
+    store: Callable[[Tensor], None],
+    compressor: Compressor,
+    values: Tensor,
+    residual: Tensor,
+    segments: Sequence[Segment],
+    context: RankContext,
+) -> ExchangeSteps:
+    """Run a `talk` of two collectives, and store its residual before the second one."""
+    steps = talk(compressor, values, residual, segments, context)
+    all_gather = steps.send((yield next(steps)))  # a name would keep the first message alive
+    store(residual)
+    with suppress(StopIteration):
+        steps.send((yield all_gather))
 
 
 def _add_decayed(values: Tensor, residual: Tensor, decay: float, scale: float) -> None:
@@ -292,6 +370,11 @@ class ResidualBuffer:
                 residual = self._committed[kind][where]
                 return Spans(residual, residual, self._decay)
         return Spans(*self.spans(kind, span))
+
+    def shard_bounds(self, kind: Kind, span: Tensor) -> tuple[int, ...] | None:
+        """Return how a node's ranks divide this bucket; None if its residual is held whole."""
+        shard = self.shards.get((kind, int(span.storage_offset())))
+        return None if shard is None else shard[0]
 
     def _locate(self, kind: Kind, span: Tensor) -> slice:
         offset = int(span.storage_offset())

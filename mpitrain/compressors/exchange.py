@@ -6,6 +6,13 @@ all ranks. For n values of b encoded bytes each on p ranks, each rank sends:
 
     two_step    2 (p-1)/p n b bytes    all-to-all of chunks, float32 sum, all-gather of the averages
     gathered    (p-1) n b bytes        all-gather of whole messages, which every rank sums
+
+In `two_step`, rank r owns chunk r of the values:
+
+    reduce_scatter    encode all chunks, all-to-all, decode and average the own chunk
+    all_gather        encode that average, all-gather, decode all chunks into `values`
+
+`two_step` and `gathered` fall back to an all-reduce where their messages would save no bytes.
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -62,16 +69,17 @@ def two_step_as(
 ) -> ExchangeSteps:
     """Run `two_step` as on a copy of `values` in `dtype`. The codecs must take both dtypes."""
     bounds = cached_bounds(values.numel(), ctx.size, codec.unit)
-    answer = mean_compressor(codec)
-    nbytes = ctx.size * (codec.length(bounds[1]) + answer.length(bounds[1]))
-    if nbytes > 2 * dtype.itemsize * values.numel() and not ctx.reproducible:
-        yield from _rounded_all_reduce(
-            codec, values, residual, segments, ctx, _buffer(values, dtype)
-        )
+    mean_codec = mean_compressor(codec)
+    chunk_length = bounds[1]  # the first is the longest, and all messages are padded to it
+    encoded_nbytes = ctx.size * (codec.length(chunk_length) + mean_codec.length(chunk_length))
+    dense_nbytes = 2 * dtype.itemsize * values.numel()
+    if encoded_nbytes > dense_nbytes and not ctx.reproducible:
+        mean = _buffer(values, dtype)
+        yield from _rounded_all_reduce(codec, values, residual, segments, ctx, mean)
         return
     mean = _buffer(values[bounds[ctx.rank] : bounds[ctx.rank + 1]], dtype)
     yield from reduce_scatter(codec, values, residual, segments, ctx, bounds, mean)
-    yield from all_gather(answer, values, residual, segments, ctx, bounds, mean)
+    yield from all_gather(mean_codec, values, residual, segments, ctx, bounds, mean)
 
 
 def needs_no_float32_copy(compressor: Compressor, values: Tensor) -> bool:
@@ -242,8 +250,9 @@ def chunk_bounds(count: int, size: int, unit: int) -> list[int]:
 
 def zero_outside(segments: Segments, *buffers: Tensor | None) -> None:
     """Zero the elements that are in none of the `segments`, such as padding."""
-    for buffer in (buffer for buffer in buffers if buffer is not None):
-        zero_gaps(_find_gaps(segments, buffer), buffer)
+    for buffer in buffers:
+        if buffer is not None:
+            zero_gaps(_find_gaps(segments, buffer), buffer)
 
 
 def _find_gaps(segments: Segments, values: Tensor) -> Gaps:

@@ -124,29 +124,34 @@ class Hierarchy:
         feedback: ErrorFeedback,
     ) -> Phases:
         """Average `values` over all ranks. `spans` and `bounds` are None without error feedback."""
-        steps = None
         if self.divided:
-            if segments:
-                steps = self._between_nodes(compressor, values, spans, segments, ctx, feedback)
+            steps = self._between_nodes(compressor, values, spans, segments, ctx, feedback)
             yield from self._route(steps)
             return
-        bounds = bounds or self._bounds(compressor, values.numel(), (s.begin for s in segments))
+        if bounds is None:
+            bounds = self._bounds(compressor, values.numel(), (s.begin for s in segments))
         lo, hi = bounds[self.local_rank], bounds[self.local_rank + 1]
-        shard, own_segments = values[lo:hi], _clip(segments, lo, hi)
+        shard = values[lo:hi]
+        shard_segments = _clip(segments, lo, hi)
+
         scatter = partial(self.scatter_channel.reduce_scatter, values, "mean", bounds=bounds)
-        sent = values.nbytes - shard.nbytes
-        yield self._within_node(scatter, sent)._replace(blocking=self.blocking)
+        yield self._within_node(scatter, values.nbytes - shard.nbytes, self.blocking)
         if self.local_size * self.node_count != ctx.size:  # larger nodes count more in the mean
             shard.mul_(self.local_size * self.node_count / ctx.size)
-        if own_segments:
-            ctx = ctx._replace(place=ctx.place + lo)
-            steps = self._between_nodes(compressor, shard, spans, own_segments, ctx, feedback)
+
+        shard_ctx = ctx._replace(place=ctx.place + lo)
+        steps = self._between_nodes(compressor, shard, spans, shard_segments, shard_ctx, feedback)
         yield from self._route(steps)
+
         gather = partial(self.gather_channel.all_gather, values, bounds=bounds)
         yield self._within_node(gather, shard.nbytes * (self.local_size - 1))
 
-    def _within_node(self, start: Callable[..., Any], sent: int) -> CommPhase:
-        return CommPhase(start if self.local_size > 1 else IDLE.start, sent, within_node=True)
+    def _within_node(
+        self, start: Callable[..., Any], sent: int, blocking: bool = False
+    ) -> CommPhase:
+        if self.local_size == 1:
+            start = IDLE.start
+        return CommPhase(start, sent, within_node=True, blocking=blocking)
 
     def _between_nodes(
         self,
@@ -157,6 +162,9 @@ class Hierarchy:
         ctx: RankContext,
         feedback: ErrorFeedback,
     ) -> ExchangeSteps:
+        """Return the compressor's exchange of `shard`, in which each node is one rank."""
+        if not segments:
+            return _no_exchange()
         node_ctx = ctx._replace(rank=self.node, size=self.node_count)
         if spans is None:
             return compressor.talk(compressor, shard, None, segments, node_ctx)
@@ -168,15 +176,17 @@ class Hierarchy:
         def talk(_: Compressor, values: Tensor, residual: Tensor, *rest: Any) -> ExchangeSteps:
             return compressor.talk(compressor, values, residual, segments, node_ctx)
 
+        # The compressor gets `node_ctx`. Error feedback gets the scale of the stored residual.
         storage_ctx = ctx._replace(scale=ctx.scale * self.node_count / ctx.size)
         return feedback.run(talk, compressor, shard, spans, segments, storage_ctx)
 
-    def _route(self, steps: ExchangeSteps | None) -> Phases:
+    def _route(self, steps: ExchangeSteps) -> Phases:
         """Run `steps` between nodes. Idle phases follow, so that all ranks have equally many."""
-        channels, reply = iter(self.cross_channels), None
-        while steps is not None:
+        channels = iter(self.cross_channels)
+        reply: Any = None
+        while True:
             try:
-                request = steps.send(reply)  # type: ignore[arg-type]
+                request = steps.send(reply)
             except StopIteration:
                 break
             reply = yield phase_of(request, next(channels), self.node_count)._replace(route="nodes")
@@ -241,6 +251,11 @@ def _tensor_bounds(
         nearer = above > 1 and target - edges[above - 1] < edges[above] - target
         bounds.append(edges[above - nearer])
     return *bounds, *[count] * (local_size - shards + 1)
+
+
+def _no_exchange() -> ExchangeSteps:
+    """The exchange between nodes of a rank whose shard holds no gradients."""
+    yield from ()
 
 
 def _clip(segments: Segments, begin: int, end: int) -> list[Segment]:

@@ -64,7 +64,8 @@ Steps = Generator[Request | CommPhase, Any, None]
 def phase_of(request: Request, channel: Channel, size: int) -> CommPhase:
     """Return the phase that performs `request` on a channel of `size` ranks."""
     collective, message, peer = request
-    start, to_others = getattr(channel, collective), (size - 1) / size * message.nbytes
+    start = getattr(channel, collective)
+    to_others = (size - 1) / size * message.nbytes
     if collective == "all_reduce":
         return CommPhase(partial(start, message, op="mean"), 2 * to_others, route="ring")
     if collective == "swap":
@@ -129,7 +130,8 @@ class ExchangeWork:
         try:
             return next(self._steps) if self.work is None else self._steps.send(self.work.result())
         except StopIteration:
-            self.ended, self.work = True, None
+            self.ended = True
+            self.work = None
             return None
 
 
@@ -210,20 +212,30 @@ class Pipeline:
     def advance(self) -> None:
         """Make all progress that is possible without waiting."""
         self._join()
-        progressed = not self._single_queue
-        while progressed:
-            progressed, limit = False, inf  # no exchange overtakes an earlier one
-            for exchange in list(self._in_flight):
-                if exchange.phase < limit and exchange.work.done():
-                    self._launch_next(exchange)
-                    progressed = True
-                if not exchange.ended:
-                    limit = min(limit, exchange.phase)
+        if self._single_queue:  # the order of launches must not depend on timing
+            return
+        while self._launch_ready_phases():
+            pass
+
+    def _launch_ready_phases(self) -> bool:
+        """Continue each exchange whose collective is done. Return whether there was any.
+
+        No exchange overtakes an earlier one, because each channel must see them in order.
+        """
+        has_launched = False
+        slowest_phase = inf  # among the earlier exchanges
+        for exchange in list(self._in_flight):
+            if exchange.phase < slowest_phase and exchange.work.done():
+                self._launch_next(exchange)
+                has_launched = True
+            if not exchange.ended:
+                slowest_phase = min(slowest_phase, exchange.phase)
+        return has_launched
 
     def next_phase(self, skip_newest: bool = False) -> None:
         """Wait for each exchange's current phase and start its next. All ranks must call it."""
         self._join()
-        exchanges = self._in_flight[: -1 if skip_newest else None]
+        exchanges = self._in_flight[:-1] if skip_newest else self._in_flight
         for exchange in sorted(exchanges, key=lambda each: each.within_node):  # feed the link first
             exchange.work.wait(block=True)
             self._launch_next(exchange)
@@ -232,12 +244,13 @@ class Pipeline:
         self._join()
         while not exchange.ended:
             self.advance()
-            if not exchange.ended:  # the exchange in the earliest phase holds up the others
-                earliest = min(self._in_flight, key=lambda other: other.phase)
-                wait_for_transfer(earliest.work, timeout, block)
-                # If only the stream waits, do not spin: each further wait would be queued on it.
-                if self._single_queue or not earliest.work.done():
-                    self._launch_next(earliest)
+            if exchange.ended:
+                return
+            earliest = min(self._in_flight, key=lambda other: other.phase)  # it holds up the others
+            wait_for_transfer(earliest.work, timeout, block)
+            # If only the stream waits, do not spin: each further wait would be queued on it.
+            if self._single_queue or not earliest.work.done():
+                self._launch_next(earliest)
 
     def wait_all(self) -> None:
         for exchange in list(self._in_flight):
@@ -250,7 +263,8 @@ class Pipeline:
     def _run_to_next_phase(self, exchange: ExchangeWork) -> None:
         start = time.perf_counter()
         request = exchange.resume()
-        self._meter.seconds += (time.perf_counter() - start) * exchange.metered
+        if exchange.metered:
+            self._meter.seconds += time.perf_counter() - start
         if request is None:
             self._in_flight.remove(exchange)
             return

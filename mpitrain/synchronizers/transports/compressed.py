@@ -1,8 +1,10 @@
 """The transport that sends buckets compressed.
 
+`CompressedTransport._reduce` shows the exchange of a bucket from top to bottom. It is a generator
+of collectives, which `compressors.pipeline` launches and waits for.
+
 Small tensors, flags and late gradients are passed to the dense transport. A timing probe, whose
-part belongs to no bucket, changes no compressor state. Error feedback is implemented in
-`compressors.error_feedback`; this module applies it to buckets.
+part belongs to no bucket, changes no compressor state.
 """
 
 from __future__ import annotations
@@ -80,8 +82,12 @@ class CompressedTransport:
         self.algorithm = dense.algorithm
         self.residuals = residuals or ResidualBuffer(has_feedback)
         self.side_stream = False  # whether NCCL runs each exchange of GPU tensors as a whole
-        self._dense, self._pipeline, self._context = dense, pipeline, context
-        self._probe_compressor, self._meter, self._scale = probe_compressor, meter, scale
+        self._dense = dense
+        self._pipeline = pipeline
+        self._context = context
+        self._probe_compressor = probe_compressor
+        self._meter = meter
+        self._scale = scale
         self._feedback = ErrorFeedback()
         self._chunks = ChunkGather(context)
         self._hierarchy = hierarchy
@@ -90,7 +96,9 @@ class CompressedTransport:
 
     def begin(self, arena: Arena, adds: bool) -> None:
         self.residuals.begin(arena, adds)
-        for kind in arena.flats if self.residuals.accumulating else ():
+        if not self.residuals.accumulating:
+            return
+        for kind in arena.flats:
             if kind != "flags" and traits_of(kind[2]).needs_whole_step:
                 raise UsageError(
                     f"compressor={kind[2]!r} allows one synchronized backward per step: for "
@@ -100,16 +108,15 @@ class CompressedTransport:
                 )
 
     def start(self, part: Part) -> Work:
-        probe = part.bucket is None
-        compressor: Any = self._probe_compressor if probe else bucket_compressor(part)
+        if part.bucket is None:
+            return self._start_probe(part)
+        compressor: Any = bucket_compressor(part)
         if not is_active(compressor):
-            if not probe and part.bucket.slots:
+            if part.bucket.slots:
                 self._meter.send(part.span.nbytes - part.flag_bytes, 2)
             return self._dense.start(part)
         if part.work is not None:
             wait_for_transfer(part.work)
-        if probe:
-            return self._pipeline.begin(self._probe(compressor, part), part.what, metered=False)
         return self._launch(compressor, part, part.span)
 
     def start_on(self, part: Part, values: torch.Tensor) -> Work:
@@ -129,8 +136,8 @@ class CompressedTransport:
 
     def average_once(self, compressor: Compressor, values: torch.Tensor) -> None:
         """Average flat `values` without any state, beside the rounds. Collective and blocking."""
-        state = BucketState(None, [Segment(0, values.numel())], self._context)
-        steps = self._exchange(compressor, values, state, self._hierarchy)
+        segment = Segment(0, values.numel())
+        steps = self._reduce_without_state(compressor, values, segment, self._context)
         self._pipeline.begin(steps, "mean of the replicas", metered=False).wait(block=True)
 
     def scatter(self, part: Part) -> Work:
@@ -144,8 +151,9 @@ class CompressedTransport:
             return self._dense.scatter(part)
         if part.work is not None:
             wait_for_transfer(part.work)
-        exchange = partial(reduce_scatter, bounds=part.bounds)
-        steps = self._reduce(compressor, part.span, self._state(compressor, part), None, exchange)
+        state = self._state(compressor, part)
+        talk = partial(reduce_scatter, bounds=part.bounds)
+        steps = self._reduce(compressor, part.span, state, hierarchy=None, talk=talk)
         return self._pipeline.begin(steps, part.what)
 
     def hold(self, parts: Sequence[Part]) -> None:
@@ -161,8 +169,8 @@ class CompressedTransport:
             self._meter.send(part.span.nbytes, 1)
             return self._dense.gather(part)
         # Gradients get at least 8 bits, because this half has no error feedback for them.
-        lossy = compressor.feedback and part not in self._chunks.previous
-        codec: Any = Int8() if lossy else mean_compressor(compressor)
+        lacks_feedback = compressor.feedback and part not in self._chunks.previous
+        codec: Any = Int8() if lacks_feedback else mean_compressor(compressor)
         steps = self._chunks.gather(codec, part, self._context_of(part))
         return self._pipeline.begin(steps, part.what)
 
@@ -178,49 +186,12 @@ class CompressedTransport:
         """Forget the rounding errors of gathered parameters, which a checkpoint does not hold."""
         self._chunks.errors.clear()
 
-    def _context_of(self, part: Part) -> RankContext:
-        step, offset = self.residuals.steps, part.span.storage_offset() + part.shift
-        return self._context._replace(turn=step, place=offset, scale=self._scale())
-
-    def _probe(self, compressor: Compressor, part: Part) -> Steps:
-        count = part.span.numel()
-        context = self._context._replace(turn=PROBE_STEP)
-        rows = max(n for n in range(1, int(count**0.5) + 1) if count % n == 0)
-        state = BucketState(None, [Segment(0, count, rows)], context)
-        return self._exchange(compressor, part.span, state, self._hierarchy)
-
-    def _probe_half(
-        self, exchange: Callable[..., ExchangeSteps], compressor: Compressor, part: Part
-    ) -> Work:
-        bounds = chunk_bounds(part.span.numel(), self._context.size, compressor.unit)
-        steps = exchange(compressor, part.span, None, [], self._context, bounds)
-        return self._pipeline.begin(steps, part.what, metered=False)
-
     def _launch(self, compressor: Compressor, part: Part, span: torch.Tensor) -> Work:
-        state, hierarchy = self._state(compressor, part), self._hierarchy
-        if not (self.side_stream and span.is_cuda):
-            return self._pipeline.begin(self._reduce(compressor, span, state, hierarchy), part.what)
-        channel: NcclChannel = self._dense.lane
-        steps = self._reduce(compressor, span, state, hierarchy and hierarchy.direct)
-        inference = torch.is_inference_mode_enabled()
-        exchange = partial(run_whole, steps, channel.direct, self._meter, part.what, inference)
-        tensors = [span, *(state.spans.tensors if state.spans else ())]
-        if hierarchy and hierarchy.divided:  # the ranks compare the first's length; shards differ
-            tensors.insert(0, span[:0])
-        return channel.enqueue(exchange, tensors, part.what)
-
-    def _state(self, compressor: Compressor, part: Part) -> BucketState:
-        notes, held = self.residuals.state.for_param, self.residuals.unsent
-        segments = [
-            Segment(lo, hi, _rows(slot.view), notes(slot.index), slot.used)
-            for slot, lo, hi in _slots(part)
-        ]
-        kind = part.bucket.kind
-        spans = self.residuals.take_spans(kind, part.span) if compressor.feedback else None
-        shard = spans and self.residuals.shards.get((kind, part.span.storage_offset()))
-        used = ((slot.index, slice(lo, hi)) for slot, lo, hi in _slots(part) if slot.used)
-        unsent = [(where, held.pop(i)) for i, where in used if i in held] if held else []
-        return BucketState(spans, segments, self._context_of(part), shard and shard[0], unsent)
+        state = self._state(compressor, part)
+        if self.side_stream and span.is_cuda:
+            return self._enqueue_whole(compressor, span, state, part.what)
+        steps = self._reduce(compressor, span, state, self._hierarchy)
+        return self._pipeline.begin(steps, part.what)
 
     def _reduce(
         self,
@@ -230,37 +201,110 @@ class CompressedTransport:
         hierarchy: Hierarchy | None,
         talk: Callable[..., ExchangeSteps] | None = None,
     ) -> Steps:
-        """Replace `span` by the mean of the ranks' compressed values."""
-        dtype = ACCUMULATION_DTYPES.get(span.dtype, span.dtype)
-        is_flat = talk is None and hierarchy is None
-        if dtype != span.dtype and is_flat and needs_no_float32_copy(compressor, span):
-            values, talk = span, partial(two_step_as, dtype)
-        else:
-            values = span if dtype == span.dtype else span.to(dtype)
+        """Replace the bucket `span` by the mean of the ranks' compressed values.
+
+        The compressor's `talk` encodes the values, yields the collectives that send them, and
+        decodes and averages the replies; `exchange.two_step` is the usual one. The argument `talk`
+        replaces it in a flat exchange. The new residual is pending until the step is committed.
+        """
+        spans, segments, context, bounds, _ = state
+        values, talk = _widen(compressor, span, hierarchy, talk)
         if prepare := traits_of(compressor).prepare:
-            prepare(values, state.segments, state.context)
-        yield from self._exchange(compressor, values, state, hierarchy, talk)
+            prepare(values, segments, context)
+        _add_unsent(values, state)
+        if hierarchy is None or not node_split(compressor):
+            exchange = self._feedback.add_residual(
+                talk, compressor, values, spans, segments, context
+            )
+            yield from exchange.talk(compressor, values, exchange.residual, segments, context)
+            exchange.keep_residual()
+        else:  # the same three steps between nodes, on this rank's shard of its node's mean
+            yield from hierarchy.exchange(
+                compressor, values, spans, segments, context, bounds, self._feedback
+            )
         if values is not span:
             span.copy_(values)
 
-    def _exchange(
-        self,
-        compressor: Compressor,
-        values: torch.Tensor,
-        state: BucketState,
-        hierarchy: Hierarchy | None,
-        talk: Callable[..., ExchangeSteps] | None = None,
+    def _state(self, compressor: Compressor, part: Part) -> BucketState:
+        """Take from `residuals` what the exchange of `part` needs. Call it once per exchange."""
+        state_of = self.residuals.state.for_param
+        segments = [
+            Segment(lo, hi, _rows(slot.view), state_of(slot.index), slot.used)
+            for slot, lo, hi in _slots(part)
+        ]
+        spans = bounds = None
+        if compressor.feedback:
+            spans = self.residuals.take_spans(part.bucket.kind, part.span)
+            bounds = self.residuals.shard_bounds(part.bucket.kind, part.span)
+        unsent = self._take_unsent(part)
+        return BucketState(spans, segments, self._context_of(part), bounds, unsent)
+
+    def _take_unsent(self, part: Part) -> list[tuple[slice, torch.Tensor]]:
+        """Pop the `ResidualBuffer.unsent` of the parameters in `part` that have a gradient."""
+        unsent = self.residuals.unsent
+        if not unsent:
+            return []
+        return [
+            (slice(lo, hi), unsent.pop(slot.index))
+            for slot, lo, hi in _slots(part)
+            if slot.used and slot.index in unsent
+        ]
+
+    def _context_of(self, part: Part) -> RankContext:
+        offset = part.span.storage_offset() + part.shift
+        return self._context._replace(turn=self.residuals.steps, place=offset, scale=self._scale())
+
+    def _enqueue_whole(
+        self, compressor: Compressor, span: torch.Tensor, state: BucketState, what: str
+    ) -> Work:
+        """Let the NCCL channel run all phases of the exchange on its stream; see `run_whole`."""
+        channel: NcclChannel = self._dense.lane
+        hierarchy = None if self._hierarchy is None else self._hierarchy.direct
+        steps = self._reduce(compressor, span, state, hierarchy)
+        inference = torch.is_inference_mode_enabled()
+        exchange = partial(run_whole, steps, channel.direct, self._meter, what, inference)
+        tensors = [span]
+        if state.spans is not None:
+            tensors += state.spans.tensors
+        if hierarchy is not None and hierarchy.divided:
+            tensors.insert(0, span[:0])  # the ranks compare the first's length, and shards differ
+        return channel.enqueue(exchange, tensors, what)
+
+    def _reduce_without_state(
+        self, compressor: Compressor, values: torch.Tensor, segment: Segment, context: RankContext
     ) -> Steps:
-        """Return the exchange of `values`. `talk` replaces the compressor's own in a flat one."""
-        spans, segments, context, _, unsent = state
-        for where, residual in unsent:
-            values[where].add_(residual.to(values.device, non_blocking=True), alpha=context.scale)
-        if hierarchy is not None and node_split(compressor):
-            return hierarchy.exchange(compressor, values, *state[:4], self._feedback)
-        talk = talk or compressor.talk
-        if spans is None:
-            return talk(compressor, values, None, segments, context)
-        return self._feedback.run(talk, compressor, values, spans, segments, context)
+        """Return the exchange of one tensor that is no bucket: without residual or `prepare`."""
+        if self._hierarchy is None or not node_split(compressor):
+            return compressor.talk(compressor, values, None, [segment], context)
+        return self._hierarchy.exchange(
+            compressor,
+            values,
+            spans=None,
+            segments=[segment],
+            ctx=context,
+            bounds=None,
+            feedback=self._feedback,
+        )
+
+    def _start_probe(self, part: Part) -> Work:
+        """Launch a timing probe. Its values count as one matrix that is as square as possible."""
+        compressor: Any = self._probe_compressor
+        if not is_active(compressor):
+            return self._dense.start(part)
+        if part.work is not None:
+            wait_for_transfer(part.work)
+        count = part.span.numel()
+        rows = max(n for n in range(1, int(count**0.5) + 1) if count % n == 0)
+        context = self._context._replace(turn=PROBE_STEP)
+        steps = self._reduce_without_state(compressor, part.span, Segment(0, count, rows), context)
+        return self._pipeline.begin(steps, part.what, metered=False)
+
+    def _probe_half(
+        self, exchange: Callable[..., ExchangeSteps], compressor: Compressor, part: Part
+    ) -> Work:
+        bounds = chunk_bounds(part.span.numel(), self._context.size, compressor.unit)
+        steps = exchange(compressor, part.span, None, [], self._context, bounds)
+        return self._pipeline.begin(steps, part.what, metered=False)
 
 
 class ChunkGather:
@@ -309,7 +353,8 @@ class ChunkGather:
 
 
 def bucket_compressor(part: Part) -> Compressor | None:
-    return part.bucket.kind and part.bucket.kind[2]
+    kind = part.bucket.kind  # None for a bucket of only flags
+    return None if kind is None else kind[2]
 
 
 def chunk_compressor(part: Part) -> Compressor | None:
@@ -324,7 +369,35 @@ def tensor_bounds(part: Part) -> list[tuple[int, int]]:
     return [(lo, hi) for _, lo, hi in _slots(part)]
 
 
+def _widen(
+    compressor: Compressor,
+    span: torch.Tensor,
+    hierarchy: Hierarchy | None,
+    talk: Callable[..., ExchangeSteps] | None,
+) -> tuple[torch.Tensor, Callable[..., ExchangeSteps]]:
+    """Return the values to exchange and their flat exchange, such that sums have at least 32 bits.
+
+    A bucket of 16 bits is copied to float32, unless Triton kernels convert it as they encode.
+    """
+    dtype = ACCUMULATION_DTYPES.get(span.dtype, span.dtype)
+    values = span
+    if dtype != span.dtype:
+        is_own_flat_exchange = talk is None and hierarchy is None
+        if is_own_flat_exchange and needs_no_float32_copy(compressor, span):
+            return span, partial(two_step_as, dtype)
+        values = span.to(dtype)
+    return values, compressor.talk if talk is None else talk
+
+
+def _add_unsent(values: torch.Tensor, state: BucketState) -> None:
+    """Add the residuals that lie outside this rank's shard, as after a resume. Usually none do."""
+    for where, residual in state.unsent:
+        on_device = residual.to(values.device, non_blocking=True)
+        values[where].add_(on_device, alpha=state.context.scale)
+
+
 def _slots(part: Part) -> Iterator[tuple[Slot, int, int]]:
+    """Yield each slot that overlaps `part`, and where it begins and ends within the part's span."""
     count = part.span.numel()
     first = part.span.storage_offset()
     for slot in part.bucket.slots:
