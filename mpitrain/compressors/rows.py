@@ -69,7 +69,8 @@ class RowCodec(ABC):
     def sum(self, messages: Tensor, total: Tensor) -> None:
         # Several ranks may compute this sum, so a kernel must round and order it as torch does.
         max_rows = ORDERED_ROWS if total.dtype == torch.float32 else 1
-        if 0 < len(messages) <= max_rows and (kernels := kernels_for(self, total, messages)):
+        kernels = kernels_for(self, total, messages) if 0 < len(messages) <= max_rows else None
+        if kernels is not None:
             kernels.sum(messages, total)
             return
         if native.try_rows(f"mt_sum_{self._native}", messages, total, *self._native_options):
@@ -79,7 +80,10 @@ class RowCodec(ABC):
             total.copy_(decoded.sum(0, dtype=torch.promote_types(total.dtype, torch.float32)))
             return
         for index, row in enumerate(decoded):
-            (total.add_ if index else total.copy_)(row)
+            if index == 0:
+                total.copy_(row)
+            else:
+                total.add_(row)
 
 
 class EqualChunks(NamedTuple):
@@ -112,15 +116,34 @@ def group_chunks(bounds: tuple[int, ...]) -> tuple[EqualChunks, ...]:
     return tuple(group for group in groups if group.length)
 
 
+class _Launch(NamedTuple):
+    """The chunks of one kernel launch: elements [start, stop), for the ranks from `first_rank`."""
+
+    first_rank: int
+    start: int
+    stop: int
+    length: int  # of a chunk; the last may be shorter
+
+    def of(self, flat: Tensor) -> Tensor:
+        return _between(flat, self.start, self.stop)
+
+    def rows(self, messages: Tensor) -> Tensor:
+        return _between(messages, self.first_rank)
+
+
 @lru_cache(maxsize=1024)
-def _launches(bounds: tuple[int, ...]) -> tuple[tuple[EqualChunks, slice], ...]:
-    """Return the first chunks and all values of each launch. Its last chunk may be shorter."""
+def _launches(bounds: tuple[int, ...]) -> tuple[_Launch, ...]:
+    """Return one launch per group of equal chunks, or one in all if only the last is shorter."""
     groups = group_chunks(bounds)
     if len(groups) == 2:
         first, last = groups
-        if last.length < first.length and last.ranks[-1] == first.ranks.stop:
-            return ((first, slice(first.start, bounds[-1])),)
-    return tuple((group, slice(group.start, bounds[group.ranks.stop])) for group in groups)
+        is_one_next_chunk = last.ranks[-1] == first.ranks.stop
+        if is_one_next_chunk and last.length < first.length:
+            return (_Launch(first.ranks.start, first.start, bounds[-1], first.length),)
+    return tuple(
+        _Launch(group.ranks.start, group.start, bounds[group.ranks.stop], group.length)
+        for group in groups
+    )
 
 
 def _between(tensor: Tensor, start: int, stop: int | None = None) -> Tensor:
@@ -136,9 +159,9 @@ def kernels_for(
     if values.device.type != fused.DEVICE_TYPE or not isinstance(codec, RowCodec):
         return None
     kernels = codec._kernels()
-    if kernels and fused.supports(values, messages, residual):
-        return kernels if fused.is_usable(kernels, codec, values) else None
-    return None
+    if kernels is None or not fused.supports(values, messages, residual):
+        return None
+    return kernels if fused.is_usable(kernels, codec, values) else None
 
 
 def longest_chunk(bounds: Sequence[int]) -> int:
@@ -153,37 +176,50 @@ def encode_chunks(
     ctx: RankContext,
     bounds: Sequence[int],
 ) -> None:
-    """Encode the chunk for each rank into its row of `messages`, with its own random stream."""
+    """Encode the chunk for each rank into its row of `messages`, with its own random stream.
+
+    It takes the first way that the codec allows: Triton kernels, one call for each group of equal
+    chunks, or one call for each chunk. In all three, row r has the stream `first_stream + r`.
+    """
     first_stream = ctx.size * ctx.rank
     if kernels := kernels_for(codec, values, messages, residual):
-        seed = mix_seeds(codec.seed, 0) if codec.stochastic else 0
-        for (its_ranks, start, chunk), span in _launches(tuple(bounds)):
-            part, rows = _between(values, start, span.stop), _between(messages, its_ranks.start)
-            error = None if residual is None else _between(residual, start, span.stop)
-            streams = fused.Seeds(seed, seed_key(ctx), first_stream + its_ranks.start)
-            kernels.encode(part, rows, chunk, error, streams)
-        return
-    if not _takes_rows(codec):
+        for launch in _launches(tuple(bounds)):
+            error = None if residual is None else launch.of(residual)
+            seeds = _kernel_seeds(codec, ctx, first_stream + launch.first_rank)
+            kernels.encode(launch.of(values), launch.rows(messages), launch.length, error, seeds)
+    elif _takes_rows(codec):
+        for group in group_chunks(tuple(bounds)):
+            row_seeds = _row_seeds(codec, ctx, first_stream, group.ranks, values)
+            error = None if residual is None else group.of(residual)
+            codec.encode_rows(group.of(values), group.rows(messages), error, row_seeds)
+    else:
         for rank, (lo, hi) in enumerate(pairwise(bounds)):
             error = None if residual is None else residual[lo:hi]
             seeded(codec, ctx, first_stream + rank).encode(values[lo:hi], messages[rank], error)
-        return
-    for group in group_chunks(tuple(bounds)):
-        seeds = None
-        if codec.stochastic:
-            ranks: Any = torch.arange(group.ranks.start, group.ranks.stop, device=values.device)
-            seeds = mix_seeds(codec.seed, ctx.seed(first_stream + ranks))
-        errors = None if residual is None else group.of(residual)
-        codec.encode_rows(group.of(values), group.rows(messages), errors, seeds)
+
+
+def _kernel_seeds(codec: Any, ctx: RankContext, first_stream: int) -> fused.Seeds:
+    """Return the numbers from which a kernel computes the seeds of `_row_seeds` itself."""
+    own_seed = mix_seeds(codec.seed, 0) if codec.stochastic else 0
+    return fused.Seeds(own_seed, seed_key(ctx), first_stream)
+
+
+def _row_seeds(codec: Any, ctx: RankContext, first_stream: int, rows: range, like: Tensor) -> Any:
+    """Return the `seeds` of `RowCodec.encode_rows` for these `rows`, on the device of `like`."""
+    if not codec.stochastic:
+        return None
+    streams: Any = first_stream + torch.arange(rows.start, rows.stop, device=like.device)
+    return mix_seeds(codec.seed, ctx.seed(streams))
 
 
 def average_rows(codec: Codec, messages: Tensor, mean: Tensor) -> None:
     """Decode the rows of `messages` and write their average to `mean`."""
-    if mean.dtype == torch.float32 and (kernels := kernels_for(codec, mean, messages)):
+    kernels = kernels_for(codec, mean, messages) if mean.dtype == torch.float32 else None
+    if kernels is not None:
         kernels.sum(messages, mean, divisor=messages.shape[0])
-    else:
-        codec.sum(messages if _takes_rows(codec) else messages.contiguous(), mean)
-        fused.divide_(mean, len(messages))
+        return
+    codec.sum(messages if _takes_rows(codec) else messages.contiguous(), mean)
+    fused.divide_(mean, len(messages))
 
 
 def decode_chunks(
@@ -191,10 +227,10 @@ def decode_chunks(
 ) -> None:
     """Decode each row of `messages` into that rank's chunk of `values`, and zero the `gaps`."""
     if kernels := kernels_for(codec, values, messages):
-        for (ranks, start, chunk), span in _launches(tuple(bounds)):
-            part, rows = _between(values, start, span.stop), _between(messages, ranks.start)
-            kernels.decode(rows, part, chunk, gaps, start)
-        return
+        for launch in _launches(tuple(bounds)):
+            chunks = launch.of(values)
+            kernels.decode(launch.rows(messages), chunks, launch.length, gaps, launch.start)
+        return  # the kernel has zeroed the gaps
     if _takes_rows(codec):
         for group in group_chunks(tuple(bounds)):
             codec.decode_rows(group.rows(messages), group.of(values))

@@ -153,14 +153,18 @@ class ScaledSigns(SignBits):
             residual.mul_(size)
 
     def _try_mean_kernel(self, received: Tensor, residual: Tensor, message: Tensor) -> bool:
-        if residual.dtype == torch.float32 and (kernels := kernels_for(self, residual, received)):
+        """Do all of `_encode_mean` in one Triton or C kernel. Return False if there is none."""
+        kernels = kernels_for(self, residual, received) if residual.dtype == torch.float32 else None
+        if kernels is not None:
             kernels.encode_mean(received, residual, message)
             return True
         if not (native.library_for(residual) and self._keeps_methods_of(ScaledSigns)):
             return False
-        if kernel := native.fma_kernel("mt_pack_mean_bits"):
-            native.call_rows(kernel, received, residual, message.data_ptr(), self.gain, self.limit)
-        return kernel is not None
+        kernel = native.fma_kernel("mt_pack_mean_bits")
+        if kernel is None:
+            return False
+        native.call_rows(kernel, received, residual, message.data_ptr(), self.gain, self.limit)
+        return True
 
     def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
         if native.try_rows("mt_pack_bits", messages, values, native.address(residual), self.gain):
@@ -219,8 +223,10 @@ def talk_with_residual(
 
     A CPU encodes more slowly than it reads memory, so the addition hides behind the encoding.
     """
-    is_supported = type(compressor) is Int1 and native.library_for(values)
-    if not (is_supported and (kernel := native.fma_kernel("mt_add_and_pack_bits"))):
+    if type(compressor) is not Int1 or not native.library_for(values):
+        return None
+    kernel = native.fma_kernel("mt_add_and_pack_bits")
+    if kernel is None:
         return None
     sender = _AddingSender(kernel, decay, scale)
     return lambda _, *arguments: compressor._exchange(sender, *arguments)

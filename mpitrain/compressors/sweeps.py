@@ -8,6 +8,7 @@ itself runs. A kernel gets `Int8Blocks` as two arrays.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -24,9 +25,13 @@ def sweep(
     function: Callable[..., None], first: Tensor | None, second: Tensor, *rest: Argument
 ) -> None:
     """Call function(first, second, *rest), or one of its kernels."""
-    if not (_supports(first, second, rest) and _try_kernel(function, (first, second, *rest))):
-        function(first, second, *rest)
-    elif first is not None:  # autograd must notice that a saved parameter has changed
+    arguments = first, second, *rest
+    kernel = _find_kernel(function, arguments) if _supports(first, second, rest) else None
+    if kernel is None:
+        function(*arguments)
+        return
+    kernel(arguments)
+    if first is not None:  # autograd must notice that a saved parameter has changed
         torch.autograd.graph.increment_version(first)
 
 
@@ -44,7 +49,9 @@ def _supports(first: Tensor | None, second: Tensor, rest: Sequence[Argument]) ->
 
     if not all(is_array(x, torch.float32) for x in (second, *rest) if isinstance(x, Tensor)):
         return False
-    return first is None or is_array(first, *fused.DTYPES) and _same_order(first, second)
+    if first is None:
+        return True
+    return is_array(first, *fused.DTYPES) and _same_order(first, second)
 
 
 def _is_dense(tensor: Tensor) -> bool:
@@ -54,22 +61,26 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def _same_order(a: Tensor, b: Tensor) -> bool:
-    return a.stride() == b.stride() or a.is_contiguous() and b.is_contiguous()
+    return a.stride() == b.stride() or (a.is_contiguous() and b.is_contiguous())
 
 
-def _try_kernel(function: Callable[..., None], arguments: Sequence[Any]) -> bool:
-    first, second, *_ = arguments
+def _find_kernel(
+    function: Callable[..., None], arguments: Sequence[Any]
+) -> Callable[[Sequence[Any]], None] | None:
+    """Return the kernel of `function` for the device of these arguments, if one is usable."""
     name = function.__name__.lstrip("_")
+    second = arguments[1]
     if second.device.type == fused.DEVICE_TYPE:
-        if is_usable := _has_triton_kernel(function, name, arguments):
-            _launch(name, arguments)
-        return is_usable
-    if second.is_cpu and (kernel := native.fma_kernel(f"mt_{name}")):
-        is_bf16 = first is not None and first.dtype == torch.bfloat16
-        values = (x.data_ptr() if isinstance(x, Tensor) else x for x in _unpacked(arguments))
-        kernel(second.numel(), is_bf16, *values)
-        return True
-    return False
+        return partial(_launch, name) if _has_triton_kernel(function, name, arguments) else None
+    kernel = native.fma_kernel(f"mt_{name}") if second.is_cpu else None
+    return None if kernel is None else partial(_call_native, kernel)
+
+
+def _call_native(kernel: Callable[..., None], arguments: Sequence[Any]) -> None:
+    first, second, *_ = arguments
+    is_bf16 = first is not None and first.dtype == torch.bfloat16
+    values = [x.data_ptr() if isinstance(x, Tensor) else x for x in _unpacked(arguments)]
+    kernel(second.numel(), is_bf16, *values)
 
 
 def _unpacked(arguments: Sequence[Any]) -> list[Any]:
