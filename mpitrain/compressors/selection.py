@@ -27,31 +27,41 @@ class ByName:
 
 
 def resolve_option(option: Any, table: Mapping[str, Any]) -> Compressor | ByName | None:
+    """Return the `compressor` option with names replaced by objects, and a dict by `ByName`."""
     if option is None or isinstance(option, ByName):
         return option
     if isinstance(option, str):
         classes = {**table, "auto": Auto}
         return classes[check_choice("compressor", option, classes)]()
     if isinstance(option, Mapping):
-        rows: list[Any] = []
-        for pattern, value in option.items():
-            entry = f"compressor={{{pattern!r}: {value!r}}}"
-            if value == "auto":
-                raise UsageError(
-                    f"{entry}: 'auto' applies to all gradients; give compressor='auto', "
-                    "or 'bf16' for these parameters"
-                )
-            if not isinstance(pattern, str) or isinstance(value, Mapping):
-                raise UsageError(f"{entry}: map names or patterns like 'embed.*' to compressors")
-            rows.append((pattern, resolve_option(value, table)))
+        rows = [_resolve_row(pattern, value, table) for pattern, value in option.items()]
         return ByName(tuple(rows))
-    required = "talk", "unit", "feedback"
-    if isinstance(option, type) or not all(hasattr(option, name) for name in required):
+    if not _is_compressor(option):
         raise UsageError(
             f"compressor={option!r}: give one of {', '.join(table)}, or an object "
             "with options, such as mpitrain.TopK(0.05)"
         )
     return option
+
+
+def _resolve_row(pattern: Any, value: Any, table: Mapping[str, Any]) -> tuple[str, Any]:
+    """Check one entry of a dict of compressors, and return it as a row of `ByName`."""
+    entry = f"compressor={{{pattern!r}: {value!r}}}"
+    if value == "auto":
+        raise UsageError(
+            f"{entry}: 'auto' applies to all gradients; give compressor='auto', "
+            "or 'bf16' for these parameters"
+        )
+    if not isinstance(pattern, str) or isinstance(value, Mapping):
+        raise UsageError(f"{entry}: map names or patterns like 'embed.*' to compressors")
+    return pattern, resolve_option(value, table)
+
+
+def _is_compressor(option: Any) -> bool:
+    """Return whether `option` is an instance with the members that `Compressor` requires."""
+    if isinstance(option, type):
+        return False
+    return all(hasattr(option, name) for name in ("talk", "unit", "feedback"))
 
 
 def list_compressors(option: Compressor | ByName | None) -> list[Compressor]:
@@ -62,21 +72,41 @@ def list_compressors(option: Compressor | ByName | None) -> list[Compressor]:
 def assign_compressors(
     compressor: Compressor | ByName | None, params: Sequence[Tensor], names: Sequence[str] = ()
 ) -> dict[int, Compressor]:
-    """Return the compressor of each parameter by index, omitting those that are sent dense."""
-    rows = compressor.rows if isinstance(compressor, ByName) else (("*", compressor),)
-    for pattern, _ in rows:
-        if names and not any(_matches(name, pattern) for name in names):
-            hint = nearest(pattern, names)
-            raise UsageError(f"compressor={{{pattern!r}: ...}} matches no parameter; {hint}")
+    """Return the compressor of each parameter by index, omitting those that are sent dense.
+
+    A parameter gets the compressor of the first pattern that matches its name. A small one gets
+    that compressor's `small`, by default none. Only floating-point parameters are compressed.
+    Without `names`, every name counts as "", and a pattern need not match any.
+    """
+    by_name = compressor if isinstance(compressor, ByName) else ByName((("*", compressor),))
+    if names:
+        _check_patterns(by_name, names)
     assigned = {}
     for index, param in enumerate(params):
-        name = names[index] if names else ""
-        chosen = next((value for pattern, value in rows if _matches(name, pattern)), None)
-        if param.numel() < (SMALL if param.dim() > 1 else VECTOR):
+        chosen = _first_match(by_name, names[index] if names else "")
+        if _is_small(param):
             chosen = traits_of(chosen).small
         if chosen is not None and param.is_floating_point():
             assigned[index] = chosen
     return assigned
+
+
+def _check_patterns(by_name: ByName, names: Sequence[str]) -> None:
+    for pattern, _ in by_name.rows:
+        if not any(_matches(name, pattern) for name in names):
+            hint = nearest(pattern, names)
+            raise UsageError(f"compressor={{{pattern!r}: ...}} matches no parameter; {hint}")
+
+
+def _first_match(by_name: ByName, name: str) -> Compressor | None:
+    for pattern, compressor in by_name.rows:
+        if _matches(name, pattern):
+            return compressor
+    return None
+
+
+def _is_small(param: Tensor) -> bool:
+    return param.numel() < (SMALL if param.dim() > 1 else VECTOR)
 
 
 def _matches(name: str, pattern: str) -> bool:
