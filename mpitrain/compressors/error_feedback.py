@@ -44,7 +44,6 @@ WARN_RESETS = 20  # of in-place residuals; more than a GradScaler's first steps 
 RARE_RESET_STEPS = 100  # resets that are further apart, as a GradScaler's later ones, do no harm
 Kind = Any  # names a flat gradient buffer: (dtype, device, compressor or None), or "flags"
 Key = tuple[int, str]  # parameter index, name of the state
-ParamState = tuple[Tensor | None, dict[Key, Tensor], Tensor | None]  # residual, state, `_loaded`
 Shard = tuple[Any, tuple[int, ...], int]  # a bucket, the bounds of its shards, this rank's number
 _RELEASED = "drop=discard level=average named=state_dict load=load_state_dict"
 _released_keywords = renamed_arguments(chosen="selected", arena="layout", mean="all_reduce_mean")
@@ -56,6 +55,29 @@ class GradientLayout(Protocol):
     flats: dict[Kind, Tensor]
     kinds: list[Kind]  # of each slot
     slots: list[Any]  # each has the parameter's `index` and a `view` of its flat buffer
+
+
+class ParamState(NamedTuple):
+    """What `ResidualBuffer.restore` needs to roll one parameter back."""
+
+    residual: Tensor | None  # None leaves it as it is
+    state: dict[Key, Tensor]  # of its compressor
+    loaded: Tensor | None  # its residual outside this rank's shard
+
+
+class HeldShard(NamedTuple):
+    """This rank's shard of a bucket's residual."""
+
+    bounds: tuple[int, ...]  # of the shards of all ranks of the node, within the bucket
+    place: slice  # in the flat residual
+
+
+class HeldPiece(NamedTuple):
+    """The part of a parameter's residual that lies in this rank's shard. It may be empty."""
+
+    slot: Any
+    start: int  # within the parameter, in the order of its memory
+    place: slice  # in the flat residual
 
 
 class Spans(NamedTuple):
@@ -295,6 +317,28 @@ def _store_blocks(none: None, values: Tensor, blocks: Int8Blocks, factor: float)
         chunk.encode(values[where] * factor)
 
 
+def _cut_out(ranges: list[slice], where: slice) -> list[slice] | None:
+    """Return `ranges` without `where`, or None unless one of them contains all of it.
+
+    >>> _cut_out([slice(0, 4), slice(6, 9)], slice(6, 8))
+    [slice(0, 4, None), slice(8, 9, None)]
+    """
+    for i, around in enumerate(ranges):
+        if around.start <= where.start and where.stop <= around.stop:
+            sides = slice(around.start, where.start), slice(where.stop, around.stop)
+            rest = [side for side in sides if side.start < side.stop]
+            return ranges[:i] + rest + ranges[i + 1 :]
+    return None
+
+
+def _piece_in_shard(slot: Any, shard_offset: int, place: slice) -> HeldPiece:
+    """Clip a slot to the shard at `shard_offset` of its buffer, whose residual is at `place`."""
+    begin = place.start + slot.view.storage_offset() - shard_offset  # may lie outside `place`
+    end = begin + slot.view.numel()
+    lo, hi = (min(max(edge, place.start), place.stop) for edge in (begin, end))
+    return HeldPiece(slot, start=max(lo - begin, 0), place=slice(lo, hi))
+
+
 def has_feedback(kind: Kind) -> bool:
     return kind != "flags" and kind[2] is not None and kind[2].feedback
 
@@ -315,8 +359,10 @@ class ResidualBuffer:
 
     @_released_keywords
     def __init__(self, selected: Callable[[Kind], bool]) -> None:
-        self.steps, self.in_place = 0, False
-        self._resets = self._reset_step = 0
+        self.steps = 0
+        self.in_place = False
+        self._resets = 0
+        self._reset_step = 0  # the step of the last reset
         self.state = CompressorState()
         self._selected = selected
         self._layout: GradientLayout | None = None
@@ -328,20 +374,29 @@ class ResidualBuffer:
         self._loaded: dict[int, Tensor] = {}  # committed, but without a place in the flat tensors
         self.unsent: dict[int, Tensor] = {}  # the same, pending: a pass pops what it sends
         self.assign_shards: Callable[[Any], Iterable[Shard]] = lambda layout: ()
-        self.shards: dict[tuple[Kind, int], tuple[Any, slice]] = {}  # bounds and place, by offset
-        self._pieces: dict[int, tuple[Any, int, slice]] = {}  # slot, start in it, place in the flat
+        self.shards: dict[tuple[Kind, int], HeldShard] = {}  # by the kind and offset of the bucket
+        self._pieces: dict[int, HeldPiece] = {}  # by parameter index, for buckets with shards
 
     @_released_keywords
     def begin(self, layout: GradientLayout, adds: bool) -> None:
         """Start a pass. `adds` says whether it accumulates onto an earlier pass's gradients."""
-        old = self._layout
-        if old is None or old.flats is not layout.flats or self.shards and old is not layout:
+        if not self._fits(layout):
             self._reallocate(layout)
         self._layout = layout
         self._passes = self._passes + 1 if adds else 1
         if not self.accumulating:
             self.unsent = self._loaded if self.in_place else dict(self._loaded)
         self.state.begin(adds)
+
+    def _fits(self, layout: GradientLayout) -> bool:
+        """Return whether the flat residuals, as they are, mirror `layout`.
+
+        A new bucket assignment is another layout of the same gradient buffers. Whole residuals
+        fit it, but shards depend on the buckets.
+        """
+        if self._layout is None or self._layout.flats is not layout.flats:
+            return False
+        return self._layout is layout or not self.shards
 
     @property
     def accumulating(self) -> bool:
@@ -361,24 +416,31 @@ class ResidualBuffer:
         return torch.where(finite, pending, committed), pending
 
     def take_spans(self, kind: Kind, span: Tensor) -> Spans | NarrowSpans:
-        """Return `spans` for an exchange, which overwrites them and so can apply their decay."""
-        where, undecayed = self._locate(kind, span), self._undecayed.get(kind, [])
-        for i, around in enumerate(() if self.accumulating else undecayed):
-            if around.start <= where.start and where.stop <= around.stop:
-                rest = slice(around.start, where.start), slice(where.stop, around.stop)
-                undecayed[i : i + 1] = [each for each in rest if each.start < each.stop]
+        """Return `spans` for an exchange, which overwrites them and so can apply their decay.
+
+        The first pass of a step gets a span that still lacks the factor of `multiply` as it is,
+        together with that factor. In every other case the decay is applied here.
+        """
+        if kind in self._undecayed and not self.accumulating:
+            where = self._locate(kind, span)
+            still_undecayed = _cut_out(self._undecayed[kind], where)
+            if still_undecayed is not None:
+                self._undecayed[kind] = still_undecayed
                 residual = self._committed[kind][where]
                 return Spans(residual, residual, self._decay)
-        return Spans(*self.spans(kind, span))
+        previous, residual = self.spans(kind, span)
+        return Spans(previous, residual)
 
     def shard_bounds(self, kind: Kind, span: Tensor) -> tuple[int, ...] | None:
         """Return how a node's ranks divide this bucket; None if its residual is held whole."""
         shard = self.shards.get((kind, int(span.storage_offset())))
-        return None if shard is None else shard[0]
+        return None if shard is None else shard.bounds
 
     def _locate(self, kind: Kind, span: Tensor) -> slice:
+        """Return where the flat residual holds a gradient span, or this rank's shard of it."""
         offset = int(span.storage_offset())
-        return self.shards.get((kind, offset), (None, slice(offset, offset + span.numel())))[1]
+        shard = self.shards.get((kind, offset))
+        return slice(offset, offset + span.numel()) if shard is None else shard.place
 
     def commit(self, discarded: Collection[int] = ()) -> None:
         """Keep what the passes have written, except for the parameters with these indices."""
@@ -402,25 +464,36 @@ class ResidualBuffer:
 
     def before_commit(self, indices: Collection[int]) -> dict[int, ParamState]:
         """Return copies of these parameters' state before the last commit, until the next pass."""
-        views = self._views(self._pending) if indices else {}
-        if self.in_place and self._layout is not None:
-            used = views.keys() & {slot.index for slot in self._layout.slots if slot.used}
-            views = {index: views[index].new_zeros(()) for index in used}
+        residuals = self._residuals_before_commit(indices) if indices else {}
         states = self.state.before_commit(indices)
-        copies = {index: views[index].clone() for index in views.keys() & indices}
-        return {i: (copies.get(i), states[i], self.unsent.get(i)) for i in indices}
+        return {
+            index: ParamState(residuals.get(index), states[index], self.unsent.get(index))
+            for index in indices
+        }
+
+    def _residuals_before_commit(self, indices: Collection[int]) -> dict[int, Tensor]:
+        """`commit` swaps the buffers, so the pending one holds the values from before it.
+
+        In place, they are lost: a parameter that had a gradient gets zero, and the others nothing.
+        """
+        views = self._views(self._pending)
+        held = views.keys() & indices
+        if self.in_place and self._layout is not None:
+            used = {slot.index for slot in self._layout.slots if slot.used}
+            return {index: views[index].new_zeros(()) for index in held & used}
+        return {index: views[index].clone() for index in held}
 
     def restore(self, states: dict[int, ParamState]) -> None:
         """Replace committed values by the result of `before_commit`."""
         views = self._views() if states else {}
-        if self.in_place and any(residual is not None for residual, *_ in states.values()):
+        if self.in_place and any(earlier.residual is not None for earlier in states.values()):
             self._count_reset()
-        for index, (residual, _, loaded) in states.items():
-            if residual is not None:
-                views[index].copy_(residual)
-            if loaded is not None:
-                self._loaded[index] = loaded
-        self.state.restore({index: state for index, (_, state, _) in states.items()})
+        for index, earlier in states.items():
+            if earlier.residual is not None:
+                views[index].copy_(earlier.residual)
+            if earlier.loaded is not None:
+                self._loaded[index] = earlier.loaded
+        self.state.restore({index: earlier.state for index, earlier in states.items()})
 
     def _count_reset(self) -> None:
         if self.steps > self._reset_step + RARE_RESET_STEPS:
@@ -457,19 +530,27 @@ class ResidualBuffer:
     @_released_keywords
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over the ranks, which preserves the total residual. All ranks must call it."""
-        views, layout = self._views(), self._layout
+        self._apply_decay()
         for kind, flat in self._committed.items():
-            if layout is None or not self.shards:
+            if self.shards:
+                self._average_by_parameter(kind, all_reduce_mean)
+            else:
                 all_reduce_mean(flat)
-                continue
-            slots = zip(layout.kinds, layout.slots, strict=True)
-            indices = {slot.view: slot.index for its_kind, slot in slots if its_kind == kind}
-            for bucket in flatten.buckets(indices):
-                mean = flatten.join(self._read(indices[x], views[indices[x]]) for x in bucket)
-                all_reduce_mean(mean)
-                for x, whole in zip(bucket, mean.split([x.numel() for x in bucket]), strict=True):
-                    self._write(indices[x], views[indices[x]], whole.view(x.shape))
         self.state.average(all_reduce_mean)
+
+    def _average_by_parameter(self, kind: Kind, all_reduce_mean: Callable[[Tensor], None]) -> None:
+        """The ranks hold different shards, so they average whole residuals, a few at a time."""
+        assert self._layout is not None  # shards come from a layout
+        views = self._views()
+        slots = zip(self._layout.kinds, self._layout.slots, strict=True)
+        index_of = {slot.view: slot.index for its_kind, slot in slots if its_kind == kind}
+        for grads in flatten.buckets(index_of):
+            indices = [index_of[grad] for grad in grads]
+            joined = flatten.join(self._read(index, views[index]) for index in indices)
+            all_reduce_mean(joined)
+            means = joined.split([grad.numel() for grad in grads])
+            for index, grad, mean in zip(indices, grads, means, strict=True):
+                self._write(index, views[index], mean.view(grad.shape))
 
     def norm(self) -> float:
         self._apply_decay()
@@ -536,19 +617,20 @@ class ResidualBuffer:
         self.shards, self._pieces = {}, {}
         counts: dict[Kind, int] = {}
         for bucket, bounds, rank in self.assign_shards(layout):
-            offset, first = bucket.span.storage_offset(), counts.get(bucket.kind, 0)
-            last = counts[bucket.kind] = first + bounds[rank + 1] - bounds[rank]
-            self.shards[bucket.kind, offset] = bounds, slice(first, last)
+            bucket_offset = bucket.span.storage_offset()
+            shard_offset = bucket_offset + bounds[rank]  # in the gradient buffer
+            first = counts.get(bucket.kind, 0)
+            place = slice(first, first + bounds[rank + 1] - bounds[rank])
+            counts[bucket.kind] = place.stop
+            self.shards[bucket.kind, bucket_offset] = HeldShard(bounds, place)
             for slot in bucket.slots:
-                start = first + slot.view.storage_offset() - offset - bounds[rank]
-                lo, hi = (min(max(x, first), last) for x in (start, start + slot.view.numel()))
-                self._pieces[slot.index] = slot, max(lo - start, 0), slice(lo, hi)
+                self._pieces[slot.index] = _piece_in_shard(slot, shard_offset, place)
         return counts
 
     def _copy_loaded(self) -> None:
         loaded, self._loaded = self._loaded, {}
         for index, view in self._views().items():
-            shape = self._pieces[index][0].view.shape if index in self._pieces else view.shape
+            shape = self._pieces[index].slot.view.shape if index in self._pieces else view.shape
             if index in loaded and loaded[index].shape == shape:
                 self._write(index, view, loaded.pop(index))
 
@@ -583,13 +665,20 @@ class ResidualBuffer:
         self._apply_decay()
         if self._layout is None:
             return {}
-        return {
-            slot.index: flat[self._pieces[slot.index][2]]
-            if slot.index in self._pieces
-            else flat.as_strided(slot.view.size(), slot.view.stride(), slot.view.storage_offset())
-            for kind, slot in zip(self._layout.kinds, self._layout.slots, strict=True)
-            if (flat := (flats or self._committed).get(kind)) is not None
-        }
+        flats = flats or self._committed
+        views = {}
+        for kind, slot in zip(self._layout.kinds, self._layout.slots, strict=True):
+            flat = flats.get(kind)
+            if flat is None:
+                continue
+            if slot.index in self._pieces:
+                views[slot.index] = flat[self._pieces[slot.index].place]
+            else:
+                grad = slot.view
+                views[slot.index] = flat.as_strided(
+                    grad.size(), grad.stride(), grad.storage_offset()
+                )
+        return views
 
 
 @renamed_members(f"{_RELEASED} of=for_param")
@@ -610,7 +699,7 @@ class CompressorState:
     def for_param(self, index: int) -> MutableMapping[str, Tensor]:
         """Return the `Segment.notes` of one parameter for the current pass."""
         earlier_passes = self._pending if self._passes > 1 else {}
-        return _ParamState(index, self._pending, [earlier_passes, self._last, self._older])
+        return _StateView(index, self._pending, [earlier_passes, self._last, self._older])
 
     def commit(self) -> None:
         if self._passes:
@@ -659,7 +748,7 @@ class CompressorState:
                     self._older[indices[param], name] = tensor
 
 
-class _ParamState(MutableMapping[str, Tensor]):
+class _StateView(MutableMapping[str, Tensor]):
     """Writes to `target`. Reads its own writes, or else the first of `sources` with the key."""
 
     def __init__(self, index: int, target: dict[Key, Tensor], sources: list[dict[Key, Tensor]]):

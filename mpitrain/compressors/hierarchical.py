@@ -52,10 +52,17 @@ _cross_comms: WeakKeyDictionary[Comm, Comm | None] = WeakKeyDictionary()
 
 def node_split(compressor: Any) -> str | None:
     """Return how a node's ranks may divide a bucket, or None if the exchange must be flat."""
-    split, talk = traits_of(compressor).node_split, compressor.talk
-    if split == "auto":
-        return "elements" if talk is two_step else "tensors" if talk is gathered else None
-    return split and check_choice("node_split", split, ("elements", "tensors"))
+    split = traits_of(compressor).node_split
+    talk = compressor.talk
+    if not split:
+        return split
+    if split != "auto":
+        return check_choice("node_split", split, ("elements", "tensors"))
+    if talk is two_step:
+        return "elements"
+    if talk is gathered:
+        return "tensors"
+    return None
 
 
 @dataclass(frozen=True)
@@ -88,22 +95,30 @@ class Hierarchy:
         )
 
     def assign_shards(self, layout: Any) -> Iterator[Shard]:
-        """Split the buckets that have residuals among the ranks that hold the fewest so far."""
-        held_by_sharding: dict[Any, Counter[int]] = {}
+        """Split the buckets that have residuals among the ranks that hold the fewest so far.
+
+        The longest buckets come first. A short one has fewer shards than there are ranks to hold
+        them; the chosen ranks get its shards in rank order, and the others an empty one.
+        """
+        held_by_sharding: dict[Any, Counter[int]] = {}  # elements by local rank
         for bucket in sorted(layout.buckets, key=lambda bucket: -len(bucket.span)):
-            if bucket.kind and has_feedback(bucket.kind) and node_split(bucket.kind[2]):
-                held = held_by_sharding.setdefault(bucket.kind[3:], Counter())
-                counts = [hi - lo for lo, hi in pairwise(self._bounds_of(bucket)) if lo < hi]
-                owners = sorted(range(self.shards), key=lambda rank: held[rank])[: len(counts)]
-                held.update(added := dict(zip(sorted(owners), counts, strict=True)))
-                ends = accumulate(added.get(rank, 0) for rank in range(self.local_size))
-                yield bucket, (0, *ends), self.local_rank
+            if not _has_sharded_residual(bucket):
+                continue
+            held = held_by_sharding.setdefault(bucket.kind[3:], Counter())
+            lengths = [hi - lo for lo, hi in pairwise(self._bounds_of(bucket)) if lo < hi]
+            least_loaded = sorted(range(self.shards), key=lambda rank: held[rank])
+            owners = sorted(least_loaded[: len(lengths)])
+            length_of = dict(zip(owners, lengths, strict=True))
+            held.update(length_of)
+            ends = accumulate(length_of.get(rank, 0) for rank in range(self.local_size))
+            yield bucket, (0, *ends), self.local_rank
 
     def shard_bounds(self, layout: Any) -> dict[Any, tuple[int, ...]]:
         """Return the bounds of the shards of each bucket, also of those without residuals."""
         bounds = {bucket: bounds for bucket, bounds, _ in self.assign_shards(layout)}
-        for bucket in (each for each in layout.buckets if each.slots and each not in bounds):
-            bounds[bucket] = self._bounds_of(bucket)
+        for bucket in layout.buckets:
+            if bucket.slots and bucket not in bounds:
+                bounds[bucket] = self._bounds_of(bucket)
         return bounds
 
     def _bounds_of(self, bucket: Any) -> tuple[int, ...]:
@@ -207,10 +222,15 @@ def open_hierarchy(
     open_channel: Callable[..., Channel],
 ) -> Hierarchy:
     """Open the channels for `compressors`. `node_comm` has the ranks of this node. Collective."""
-    shards, cross = shard_count(comm), cross_comm(comm)
+    shards = shard_count(comm)
+    cross = cross_comm(comm)
     phases = range(max_phases(compressors, comm.node_count))
     return Hierarchy(
-        *(cross.rank if cross else 0, comm.node_count, comm.local_rank, comm.local_size, shards),
+        node=cross.rank if cross else 0,
+        node_count=comm.node_count,
+        local_rank=comm.local_rank,
+        local_size=comm.local_size,
+        shards=shards,
         scatter_channel=open_channel("node reduce-scatter", node_comm, bulk=True),
         gather_channel=open_channel("node all-gather", node_comm, bulk=True),
         cross_channels=[cross and open_channel(f"messages {phase + 1}", cross) for phase in phases],
@@ -244,13 +264,20 @@ def _tensor_bounds(
     >>> _tensor_bounds(100, (0, 10, 45, 80), 2, 3)
     (0, 45, 100, 100)
     """
-    edges, bounds = (*starts, count), [0]
+    edges = (*starts, count)
+    bounds = [0]
     for shard in range(1, shards):
         target = count * shard / shards
         above = max(1, bisect_left(edges, target))  # so the first shard always has a tensor
-        nearer = above > 1 and target - edges[above - 1] < edges[above] - target
-        bounds.append(edges[above - nearer])
+        is_below_nearer = above > 1 and target - edges[above - 1] < edges[above] - target
+        bounds.append(edges[above - 1] if is_below_nearer else edges[above])
     return *bounds, *[count] * (local_size - shards + 1)
+
+
+def _has_sharded_residual(bucket: Any) -> bool:
+    if bucket.kind is None or not has_feedback(bucket.kind):
+        return False
+    return bool(node_split(bucket.kind[2]))
 
 
 def _no_exchange() -> ExchangeSteps:

@@ -57,7 +57,8 @@ class NarrowResiduals(ResidualBuffer):
             index, bucket = slot.index, slot.bucket
             count = slot.view.numel()
             if index in self._pieces:
-                count = self._pieces[index][2].stop - self._pieces[index][2].start
+                place = self._pieces[index].place
+                count = place.stop - place.start
             self._blocks[index] = Int8Blocks.zeros(count, bucket.kind[1])
             if count:  # else it has no segment
                 self._buckets[bucket.kind, bucket.span.storage_offset()].append(self._blocks[index])
