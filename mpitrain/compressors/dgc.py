@@ -57,19 +57,20 @@ class DGC(Sparsifier):
 
     @talk_keywords
     def prepare(self, values: Tensor, segments: Segments, ctx: RankContext) -> None:
+        """Clip each gradient and add its momentum, which is stored without the loss scale."""
         for segment in segments:
-            grad, momentum = values[segment.begin : segment.end], segment.notes.get("momentum")
+            grad = values[segment.begin : segment.end]
+            momentum = segment.notes.get("momentum")
             if not segment.used:
                 segment.notes["momentum"] = torch.zeros_like(grad) if momentum is None else momentum
                 continue
             if self.clip is not None:
-                max_norm = self.clip * ctx.scale / ctx.size**0.5
-                norm = torch.linalg.vector_norm(grad)
-                grad.mul_((max_norm / norm.clamp(min=1e-30)).clamp(max=1.0))
-            if self.momentum:
-                if momentum is not None:
-                    grad.add_(momentum.to(grad).flatten(), alpha=self.momentum * ctx.scale)
-                segment.notes["momentum"] = grad / ctx.scale
+                _clip_norm(grad, self.clip * ctx.scale / ctx.size**0.5)
+            if not self.momentum:
+                continue
+            if momentum is not None:
+                grad.add_(momentum.to(grad).flatten(), alpha=self.momentum * ctx.scale)
+            segment.notes["momentum"] = grad / ctx.scale
 
     @talk_keywords
     def talk(
@@ -82,6 +83,11 @@ class DGC(Sparsifier):
             yield from dense(values, residual)
         else:
             yield from gathered(_MaskingTopK(share, segments), values, residual, segments, ctx)
+
+
+def _clip_norm(grad: Tensor, max_norm: float) -> None:
+    norm = torch.linalg.vector_norm(grad)
+    grad.mul_((max_norm / norm.clamp(min=1e-30)).clamp(max=1.0))
 
 
 class _MaskingTopK:

@@ -52,33 +52,50 @@ class GTopK(Sparsifier):
         self, codec: GTopK, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:
         counts = codec._counts(segments)
-        rank = ctx.rank
-        size = ctx.size
-        if 4 * sum(counts) * codec.phases(size) >= values.element_size() * values.numel():
+        if 4 * sum(counts) * codec.phases(ctx.size) >= values.element_size() * values.numel():
             yield from dense(values, residual)
             return
-        top = own = Selection(*select_segments(values, segments, counts), counts)
+        own = Selection(*select_segments(values, segments, counts), counts)
         for segment, indices in zip(segments, own.indices.split(counts), strict=True):
             indices += segment.begin
-        core = 1 << size.bit_length() - 1  # the largest power of two within `size`
-        partner = rank ^ core if rank ^ core < size else rank
-        if size > core:
-            top = yield from _merge(top, partner, rank)
-        # `survived` marks the entries of `first` that every later round has kept.
-        first, survived = top, torch.ones_like(top.indices, dtype=torch.bool)
-        for bit in range(core.bit_length() - 1):
-            top = yield from _merge(top, rank ^ 1 << bit if rank < core else rank, rank)
-            survived &= _find(first.indices, top.indices)[0]
-        if size > core:
-            parts = [top.values, top.indices.view(torch.float32), survived.float()]
-            received = yield from _swap(parts, partner)
-            if rank >= core:
-                top = Selection(received[0], received[1].view(torch.int32), counts)
-                survived = received[2] > 0
-        merged, positions = _find(own.indices, first.indices)
-        applied = torch.where(merged & survived[positions], own.values, 0)
-        write_residual(residual, values, own.indices, applied)
-        values.zero_()[top.indices.long()] = top.values.to(values.dtype) / size
+        top, is_applied = yield from _merge_all(own, ctx.rank, ctx.size)
+        write_residual(residual, values, own.indices, torch.where(is_applied, own.values, 0))
+        values.zero_()[top.indices.long()] = top.values.to(values.dtype) / ctx.size
+
+
+def _merge_all(
+    own: Selection, rank: int, size: int
+) -> Generator[Request, Tensor, tuple[Selection, Tensor]]:
+    """Return the merged selection of all ranks, and which entries of `own` every round has kept.
+
+    The core is the largest power of two of ranks. A rank without a peer in a round swaps with
+    itself, so that all ranks have equally many collectives.
+    """
+    rounds = size.bit_length() - 1
+    core = 1 << rounds
+    partner = rank ^ core if rank ^ core < size else rank  # across the edge of the core
+
+    paired = own
+    if size > core:
+        paired = yield from _merge(own, partner, rank)
+
+    top = paired
+    survived = torch.ones_like(paired.indices, dtype=torch.bool)  # of the entries of `paired`
+    for bit in range(rounds):
+        peer = rank ^ (1 << bit) if rank < core else rank
+        top = yield from _merge(top, peer, rank)
+        is_kept, _ = _find(paired.indices, top.indices)
+        survived &= is_kept
+
+    if size > core:
+        result = [top.values, top.indices.view(torch.float32), survived.float()]
+        its_values, its_indices, its_survived = yield from _swap(result, partner)
+        if rank >= core:
+            top = Selection(its_values, its_indices.view(torch.int32), own.counts)
+            survived = its_survived > 0
+
+    is_paired, positions = _find(own.indices, paired.indices)
+    return top, is_paired & survived[positions]
 
 
 def _merge(own: Selection, peer: int, rank: int) -> Generator[Request, Tensor, Selection]:

@@ -62,25 +62,32 @@ class PowerSGD:
         segments: Segments,
         ctx: RankContext,
     ) -> ExchangeSteps:
-        factored = [s for s in segments if ctx.turn >= codec.warmup and codec._shrinks(s)]
+        is_warm = ctx.turn >= codec.warmup
+        factored = [s for s in segments if codec._shrinks(s)] if is_warm else []
         if not factored:
             yield from dense(values, residual)
             return
-        others = [values[s.begin : s.end] for s in segments if s not in factored]
         matrices = [values[s.begin : s.end].view(s.rows, -1) for s in factored]
+        unfactored = [values[s.begin : s.end] for s in segments if s not in factored]
+
+        # P = M Q, averaged and orthonormalized. The unfactored tensors share its all-reduce.
         qs = [codec._initial_q(s, m, ctx) for s, m in zip(factored, matrices, strict=True)]
-        # The thin factors are column-major: with row-major ones a product takes ten times as long.
-        ps = [(q.T.contiguous() @ m.T).T for m, q in zip(matrices, qs, strict=True)]
-        means = yield from _average([*ps, *others])
+        ps = [_thin_product(m.T, q) for m, q in zip(matrices, qs, strict=True)]
+        means = yield from _average([*ps, *unfactored])
         ps = [torch.linalg.qr(p).Q for p in means[: len(factored)]]
-        qs = [(p.T.contiguous() @ m).T for m, p in zip(matrices, ps, strict=True)]
+        unfactored_means = means[len(factored) :]
+
+        # Q = M^T P, averaged. The residual is M - P Q^T with this rank's own Q.
+        qs = [_thin_product(m, p) for m, p in zip(matrices, ps, strict=True)]
         if residual is not None:
             zero_outside(factored, residual)
             for s, m, p, q in zip(factored, matrices, ps, qs, strict=True):
                 torch.addmm(m, p, q.T, alpha=-1, out=residual[s.begin : s.end].view_as(m))
         qs = yield from _average(qs)
-        for other, mean in zip(others, means[len(factored) :], strict=True):
-            other.copy_(mean)
+
+        # The average of M is P Q^T.
+        for grad, mean in zip(unfactored, unfactored_means, strict=True):
+            grad.copy_(mean)
         for s, m, p, q in zip(factored, matrices, ps, qs, strict=True):
             torch.matmul(p, q.T, out=m)
             s.notes["factor"] = q
@@ -99,6 +106,11 @@ class PowerSGD:
         if usable.is_cpu and usable:  # reading it from a GPU would wait for the device
             return q
         return torch.where(usable, q, _random_like(matrix, shape, ctx.seed(segment.begin)))
+
+
+def _thin_product(matrix: Tensor, factor: Tensor) -> Tensor:
+    """Return matrix^T @ factor, column-major: with row-major factors it takes ten times as long."""
+    return (factor.T.contiguous() @ matrix).T
 
 
 def _random_like(matrix: Tensor, shape: tuple[int, ...], seed: int) -> Tensor:
