@@ -176,19 +176,15 @@ class AliasTracker:
         self._accumulating = set()
         if counts == self._baseline:
             return False
-        arena, own = self._arena, self._own_counts()  # shards may be newer than the baseline
-        views: Counter[Hashable] = Counter()
-        pending = set()
-        for kind, slot in zip(arena.kinds, arena.slots, strict=True):
-            grad = slot.param.grad
-            if type(grad) is Pending:
-                pending.add(kind)
-            elif grad is not None and slot.holds(grad):
-                views[kind] += 1
+        arena = self._arena
+        own = self._own_counts()  # shards may be newer than the baseline
+        views, pending = self._grads_in_buffer()
         for kind in set(arena.kinds):
-            if counts[kind] <= max(own[kind], self._baseline[kind]) + views[kind]:
+            explained_count = max(own[kind], self._baseline[kind]) + views[kind]
+            if counts[kind] <= explained_count:  # the program holds nothing but p.grad
                 continue
-            if kind in pending or views[kind] == arena.kinds.count(kind):
+            must_stay = kind in pending or views[kind] == arena.kinds.count(kind)
+            if must_stay:
                 self._aliased = True
             else:
                 arena.move(kind, mapped=False)
@@ -196,6 +192,18 @@ class AliasTracker:
                 del views[kind]
         self._accumulating = set(views)
         return bool(views or pending)
+
+    def _grads_in_buffer(self) -> tuple[Counter[Hashable], set[Hashable]]:
+        """Return how many p.grad of each kind are views of it, and the kinds with a `Pending`."""
+        views: Counter[Hashable] = Counter()
+        pending = set()
+        for kind, slot in zip(self._arena.kinds, self._arena.slots, strict=True):
+            grad = slot.param.grad
+            if type(grad) is Pending:
+                pending.add(kind)
+            elif grad is not None and slot.holds(grad):
+                views[kind] += 1
+        return views, pending
 
     def remap(self) -> None:
         """Return to mapped memory some passes after `reclaim` has left it.
@@ -343,13 +351,12 @@ class ChangeTracker:
 
     def _changed(self) -> bool:
         """Return whether a gradient was written or replaced. Clearing does not count."""
+        if any(version_of(tensor) != version for tensor, version in self._versions):
+            return True
         known = {id(tensor) for tensor, _ in self._versions}
-        grads = ((slot, slot.param.grad) for slot in self._gradients.slots if slot is not None)
-        return (
-            any(version_of(tensor) != version for tensor, version in self._versions)
-            or any(id(tensor) not in known for tensor in self._tensors())
-            or any(not (g is None or type(g) is Pending or slot.holds(g)) for slot, g in grads)
-        )
+        if any(id(tensor) not in known for tensor in self._tensors()):
+            return True
+        return any(_has_foreign_grad(slot) for slot in self._gradients.slots if slot is not None)
 
     def _tensors(self) -> list[torch.Tensor]:
         """Return the flat buffers and the gradients without a slot, such as sparse ones."""
@@ -359,6 +366,14 @@ class ChangeTracker:
             pairs = zip(gradients.params, gradients.slots, strict=True)
             tensors += [p.grad for p, slot in pairs if slot is None and p.grad is not None]
         return tensors
+
+
+def _has_foreign_grad(slot: Slot) -> bool:
+    """Return whether p.grad is a tensor outside its slot: autograd's or the program's own."""
+    grad = slot.param.grad
+    if grad is None or type(grad) is Pending:
+        return False
+    return not slot.holds(grad)
 
 
 class LateGrads:
@@ -486,5 +501,6 @@ def _usual_flags(
 def read_flags(flags: torch.Tensor, count: int) -> tuple[list[bool], list[int], list[bool]]:
     """Return (used per parameter, indices of late parameters, active per rank)."""
     bits = flags.ne(0).tolist()
-    used, late, active = bits[:count], bits[count : 2 * count], bits[2 * count :]
-    return used, [i for i in range(count) if late[i]] if any(late) else [], active
+    used, is_late, active = bits[:count], bits[count : 2 * count], bits[2 * count :]
+    late = [index for index in range(count) if is_late[index]] if any(is_late) else []
+    return used, late, active
