@@ -12,7 +12,8 @@ In `two_step`, rank r owns chunk r of the values:
     reduce_scatter    encode all chunks, all-to-all, decode and average the own chunk
     all_gather        encode that average, all-gather, decode all chunks into `values`
 
-`two_step` and `gathered` fall back to an all-reduce where their messages would save no bytes.
+Where the messages would be longer than dense values, an all-reduce sends these instead; in
+`two_step`, only if the result need not be `reproducible`.
 """
 
 from collections.abc import Callable, Generator, Sequence

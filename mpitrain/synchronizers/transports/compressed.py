@@ -205,22 +205,23 @@ class CompressedTransport:
 
         The compressor's `talk` encodes the values, yields the collectives that send them, and
         decodes and averages the replies; `exchange.two_step` is the usual one. The argument `talk`
-        replaces it in a flat exchange. The new residual is pending until the step is committed.
+        replaces it in a flat exchange. `ResidualBuffer.commit` later makes the new residual final.
         """
-        spans, segments, context, bounds, _ = state
+        segments = state.segments
+        ctx = state.context
         values, talk = _widen(compressor, span, hierarchy, talk)
-        if prepare := traits_of(compressor).prepare:
-            prepare(values, segments, context)
+        if prepare := traits_of(compressor).prepare:  # such as DGC's momentum
+            prepare(values, segments, ctx)
         _add_unsent(values, state)
-        if hierarchy is None or not node_split(compressor):
+        if hierarchy is None or not node_split(compressor):  # flat: among all ranks
             exchange = self._feedback.add_residual(
-                talk, compressor, values, spans, segments, context
+                talk, compressor, values, state.spans, segments, ctx
             )
-            yield from exchange.talk(compressor, values, exchange.residual, segments, context)
+            yield from exchange.talk(compressor, values, exchange.residual, segments, ctx)
             exchange.keep_residual()
         else:  # the same three steps between nodes, on this rank's shard of its node's mean
             yield from hierarchy.exchange(
-                compressor, values, spans, segments, context, bounds, self._feedback
+                compressor, values, state.spans, segments, ctx, state.bounds, self._feedback
             )
         if values is not span:
             span.copy_(values)
