@@ -538,6 +538,12 @@ RENAMED = {
     "shared_run.learner": "KEY=checkpoint.format.layout:RUN_RECORD",
     "shared_run.run": "LOOP=shared_run.rounds:LOOP "
     "MAX_BATCHES_PER_STEP=shared_run.rounds:MAX_BATCHES_PER_STEP",
+    # transformers
+    "transformers.resume": "DATA_ARGUMENTS=transformers.run_settings:DATA_ARGUMENTS "
+    "OPTIMIZER_ARGUMENTS=transformers.run_settings:OPTIMIZER_ARGUMENTS "
+    "OTHER_ARGUMENTS=transformers.run_settings:OTHER_ARGUMENTS "
+    "SET_BY_TRAINER=transformers.run_settings:SET_BY_TRAINER "
+    "TRAINING_ARGUMENTS=transformers.run_settings:TRAINING_ARGUMENTS",
     # utils
     "utils.torch_compat": "ATTRIBUTES=utils.private_names:FEATURES",
     "lookups": "EVERY=REFRESH_SECONDS Lookups=LookupCache",

@@ -1,23 +1,33 @@
-"""Decides whether a Trainer starts anew, resumes, has nothing to train or is refused."""
+"""Decides whether a Trainer starts anew, resumes, has nothing to train or is refused.
+
+Trainer loads a checkpoint within its own `train`, so a resume has these parts, in this order:
+
+    plan_start             before `trainer.train`; `_plan` chooses the checkpoint and compares the
+                           settings, which `run_settings` lists
+    (Trainer)              loads the weights, its state and the optimizer, and computes its position
+                           in the data; for a stream, the callback substitutes `stream_position`
+    Callback._resume       in `on_train_begin`; calls `restore_state`, loads the method's state, and
+                           leaves `trainer.train` if the run has ended
+    (Trainer)              skips the batches that are done, and loads the random generators
+
+`checkpoints` describes the files, and the record that each of them holds.
+"""
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
-from transformers import PretrainedConfig, Trainer, TrainerState, TrainingArguments
+from transformers import Trainer, TrainerState, TrainingArguments
 from transformers.trainer_callback import ExportableState
-from transformers.trainer_utils import has_length
 
 from mpitrain.checkpoint import settings
 from mpitrain.checkpoint.experiment import (
     Change,
     Experiment,
-    OnResume,
     Policy,
     Refused,
     count_results,
@@ -27,31 +37,10 @@ from mpitrain.errors import CheckpointError, Damaged, Mismatch
 from mpitrain.runtime import launch
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.checkpoints import KEY, Saved
-from mpitrain.transformers.internals import GPU_COUNT, MODEL_SOURCE
-from mpitrain.utils.digests import has_mean
-from mpitrain.utils.dtensors import is_dtensor
+from mpitrain.transformers.run_settings import describe_settings
 from mpitrain.utils.log import get_logger, note
 
 LOG = get_logger(__name__)
-OPTIMIZER_ARGUMENTS = ["weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon"]
-DATA_ARGUMENTS = ["seed", "data_seed", "train_sampling_strategy", "dataloader_drop_last"]
-TRAINING_ARGUMENTS = [
-    "optim",
-    "optim_args",
-    "lr_scheduler_type",
-    "lr_scheduler_kwargs",
-    "max_grad_norm",
-    "label_smoothing_factor",
-    "neftune_noise_alpha",
-    "bf16",
-    "fp16",
-    "load_best_model_at_end",
-    "metric_for_best_model",
-    "greater_is_better",
-]
-OTHER_ARGUMENTS = ["average_tokens_across_devices", "label_names", "remove_unused_columns", "tf32"]
-# Trainer sets these in a model's configuration, like the attributes of the base class.
-SET_BY_TRAINER = {"use_cache", "pad_token_id", "bos_token_id", "eos_token_id"}
 
 
 class Start(NamedTuple):
@@ -59,8 +48,33 @@ class Start(NamedTuple):
 
     record: dict[str, Any]  # for its checkpoints
     saved: Saved | None = None  # what it loads
-    finished: bool = False
+    finished: bool = False  # whether the run had ended at `saved`
     is_newest: bool = True  # False if the program has named `saved`
+
+
+class _RequestedRun(NamedTuple):
+    """What the program asks for in this call of `train`."""
+
+    args: TrainingArguments
+    experiment: Experiment
+    record: dict[str, Any]
+    resume_from: bool | str | Path | None  # the argument `resume_from_checkpoint`
+
+    @property
+    def output_dir(self) -> Path:
+        return Path(self.args.output_dir)
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the program leaves the choice of the checkpoint to us."""
+        return self.resume_from is True or self.resume_from is None
+
+
+class _ChosenCheckpoint(NamedTuple):
+    """What a start loads, if the settings allow it."""
+
+    saved: Saved
+    is_replaceable: bool = False  # with other settings, train again instead of refusing them
 
 
 def say(trainer: Trainer, text: str) -> None:
@@ -72,184 +86,172 @@ def plan_start(
     trainer: Trainer, method: Any, name: Any, request: bool | str | Path | None
 ) -> Start:
     """Choose the checkpoint and compare it with this run. Collective: only rank 0 reads."""
-    result: list[Any] = [None]
+    message: list[Any] = [None]
     if trainer.is_world_process_zero():
         try:
-            result = [_plan(trainer, _describe(trainer, method, name), request)]
+            message = [_plan(trainer, method, name, request)]
         except (CheckpointError, OSError) as error:
-            result = [error]
+            message = [error]
     if trainer.args.world_size > 1:
-        dist.broadcast_object_list(result)
-    if isinstance(result[0], Exception):
-        raise result[0]
-    return result[0]
+        dist.broadcast_object_list(message)
+    if isinstance(message[0], Exception):
+        raise message[0]
+    return message[0]
 
 
-def _plan(trainer: Trainer, experiment: Experiment, request: bool | str | Path | None) -> Start:
-    args, record = trainer.args, _record(trainer, experiment)
-    output_dir = Path(args.output_dir)
-    automatic = request is True or request is None
-    found = checkpoints.find_all(output_dir, quiet=request is not True)
-    record["start"] = found[0].start + 1 if found else 1
-    if args.save_total_limit:
+def _plan(trainer: Trainer, method: Any, name: Any, request: bool | str | Path | None) -> Start:
+    """Describe this run, find its checkpoint, and compare the two."""
+    experiment = describe_settings(trainer, method, name)
+    run = _RequestedRun(trainer.args, experiment, _new_record(trainer, experiment), request)
+    found = checkpoints.find_all(run.output_dir, quiet=request is not True)
+    _append_start(run, found)
+
+    chosen = _choose_checkpoint(run, found)
+    if chosen is None:
+        return Start(run.record)
+    finished = _has_ended(chosen.saved, run)
+    if not _accept_settings(run, chosen, finished):
+        return Start(run.record)
+    return Start(run.record, saved=chosen.saved, finished=finished, is_newest=run.is_automatic)
+
+
+def _append_start(run: _RequestedRun, found: list[Saved]) -> None:
+    """Make this start's checkpoints sort after those in `found`, for us and for Trainer."""
+    run.record["start"] = found[0].start + 1 if found else 1
+    if run.args.save_total_limit:
         checkpoints.order_for_rotation(found)
-    if request is True or request is None:
-        final = checkpoints.read_final(output_dir, found)
-        if request is None:  # a new run, which only its own automatic restarts continue
-            found = [each for each in found if _is_of_this_call(each, experiment, record)]
-            final = final if final and _is_of_this_call(final, experiment, record) else None
-        saved = newest = checkpoints.newest_complete(found)
-        if final and _has_ended(final, record, automatic):
-            if args.save_strategy == "no" and not (saved and _has_ended(saved, record, automatic)):
-                if not is_restart(output_dir):
-                    LOG.info('training again in %s, because of save_strategy="no"', output_dir)
-                    return Start(record)
-                newest = None  # the checkpoint of an earlier stop does not protect the result
-            saved = final
-    elif not request:
-        return Start(record)
-    elif defect := checkpoints.find_defect(Path(request)):
-        raise Damaged(f"cannot resume from {str(request)!r}: {defect}; name another one")
-    else:
-        saved = newest = checkpoints.read(Path(request))
-    if saved is None:
-        return Start(record)
-    finished = _has_ended(saved, record, automatic)
-    try:
-        experiment.judge(
-            saved.record.get("experiment"),
-            path=saved.folder,
-            directory=output_dir,
-            finished=finished,
-            automatic=automatic,
-            remedy="use another output_dir or resume_from_checkpoint=False",
-            excess=_excess_length(saved, record),
-            replaceable=not newest,
-        )
-    except Mismatch:
-        if newest:
-            raise
-        LOG.info("replacing the run in %s, which has no checkpoint", output_dir)
-        return Start(record)
-    return Start(record, saved, finished, is_newest=automatic)
 
 
-def _is_of_this_call(saved: Saved, experiment: Experiment, record: dict[str, Any]) -> bool:
+# -- choosing the checkpoint ---------------------------------------------------------------------
+
+
+def _choose_checkpoint(run: _RequestedRun, found: list[Saved]) -> _ChosenCheckpoint | None:
+    """Return what `resume_from_checkpoint` stands for, or None to start at step 0."""
+    if run.resume_from is True or run.resume_from is None:
+        return _choose_newest(run, found)
+    if not run.resume_from:
+        return None
+    folder = Path(run.resume_from)
+    if defect := checkpoints.find_defect(folder):
+        raise Damaged(f"cannot resume from {str(run.resume_from)!r}: {defect}; name another one")
+    return _ChosenCheckpoint(checkpoints.read(folder))
+
+
+def _choose_newest(run: _RequestedRun, found: list[Saved]) -> _ChosenCheckpoint | None:
+    """Return the result in `_final` if it ends this run, or else the newest complete checkpoint."""
+    final = checkpoints.read_final(run.output_dir, found)
+    if run.resume_from is None:  # a new run, which only its own automatic restarts continue
+        found = [saved for saved in found if _is_of_this_call(saved, run)]
+        if final is not None and not _is_of_this_call(final, run):
+            final = None
+    newest = checkpoints.newest_complete(found)
+    if final is not None and _has_ended(final, run):
+        return _choose_result(run, final, newest)
+    if newest is None:
+        return None
+    return _ChosenCheckpoint(newest)
+
+
+def _choose_result(
+    run: _RequestedRun, final: Saved, newest: Saved | None
+) -> _ChosenCheckpoint | None:
+    """Return the result of a run that has ended, or None if the program trains again.
+
+    A checkpoint protects the result: a start with other settings may not replace it. With
+    `save_strategy="no"`, only a checkpoint of the end does so, not that of an earlier stop. Without
+    one, such a program trains again in every start but an automatic restart.
+    """
+    if run.args.save_strategy != "no":
+        return _ChosenCheckpoint(final, is_replaceable=newest is None)
+    if newest is not None and _has_ended(newest, run):
+        return _ChosenCheckpoint(final)
+    if is_restart(run.output_dir):
+        return _ChosenCheckpoint(final, is_replaceable=True)
+    LOG.info('training again in %s, because of save_strategy="no"', run.output_dir)
+    return None
+
+
+def _is_of_this_call(saved: Saved, run: _RequestedRun) -> bool:
     """Return whether this is an automatic restart of the call of `train` that wrote `saved`.
 
     One job may train several runs in one directory, in one process or with a command for each.
     """
     if not launch.is_restart_of(saved.record.get("restarts", {})):
         return False
-    is_same_call = saved.record["call"] == record["call"]
-    return is_same_call and not experiment.is_other_in_sweep(saved.record["experiment"])
-
-
-def _has_ended(saved: Saved, record: dict[str, Any], automatic: bool) -> bool:
-    """Return whether the run is long enough, or has ended early under the same conditions."""
-    steps, epochs = record["length"]
-    if saved.step >= steps > 0 or saved.epoch >= epochs > 0:
-        return True
-    old = saved.record
-    if not (automatic and old.get("ended") and old["length"] == record["length"]):
+    if saved.record["call"] != run.record["call"]:
         return False
-    return all(any(_may_equal(x, y) for y in record["callbacks"]) for x in old["callbacks"])
+    return not run.experiment.is_other_in_sweep(saved.record["experiment"])
 
 
-def _may_equal(old: Any, new: Any) -> bool:
-    return settings.compare(old, new) is not settings.SettingVerdict.CHANGED
+# -- comparing it with this run ------------------------------------------------------------------
 
 
-def _excess_length(saved: Saved, record: dict[str, Any]) -> list[Change]:
+def _has_ended(saved: Saved, run: _RequestedRun) -> bool:
+    """Return whether `saved` is long enough, or has ended early under the same conditions.
+
+    The conditions are the length and the callbacks that may have stopped the run. A program that
+    names a checkpoint continues beyond an early stop.
+    """
+    max_steps, max_epochs = run.record["length"]  # one of them is 0
+    if 0 < max_steps <= saved.step or 0 < max_epochs <= saved.epoch:
+        return True
+    if not run.is_automatic or not saved.record.get("ended"):
+        return False
+    if saved.record["length"] != run.record["length"]:
+        return False
+    return all(_may_be_among(old, run.record["callbacks"]) for old in saved.record["callbacks"])
+
+
+def _may_be_among(old: Any, candidates: list[Any]) -> bool:
+    """Return whether some candidate is not known to differ from the recorded value `old`."""
+    verdicts = (settings.compare(old, new) for new in candidates)
+    return any(verdict is not settings.SettingVerdict.CHANGED for verdict in verdicts)
+
+
+def _accept_settings(run: _RequestedRun, chosen: _ChosenCheckpoint, finished: bool) -> bool:
+    """Compare the settings, warn of harmful changes, and return whether to load the checkpoint.
+
+    Raises Mismatch if it is of another experiment, unless that may be replaced.
+    """
+    try:
+        run.experiment.judge(
+            chosen.saved.record.get("experiment"),
+            path=chosen.saved.folder,
+            directory=run.output_dir,
+            finished=finished,
+            automatic=run.is_automatic,
+            remedy="use another output_dir or resume_from_checkpoint=False",
+            excess=_excess_length(chosen.saved, run),
+            replaceable=chosen.is_replaceable,
+        )
+    except Mismatch:
+        if not chosen.is_replaceable:
+            raise
+        LOG.info("replacing the run in %s, which has no checkpoint", run.output_dir)
+        return False
+    return True
+
+
+def _excess_length(saved: Saved, run: _RequestedRun) -> list[Change]:
     """Return how the saved run is longer than what this start would train."""
-    found, old, (steps, epochs) = [], saved.record, record["length"]
-    policy = Policy(Refused.ALWAYS)
-    if saved.step > steps > 0:
-        found.append(Change(f"it has {saved.step} steps, more than max_steps={steps}", policy))
-    if old and min(saved.epoch, old["length"][1]) > epochs > 0:
-        text = f"it has {saved.epoch:g} epochs, over num_train_epochs={epochs}"
-        found.append(Change(text, policy))
-    return found
+    max_steps, max_epochs = run.record["length"]
+    texts = []
+    if 0 < max_steps < saved.step:
+        texts.append(f"it has {saved.step} steps, more than max_steps={max_steps}")
+    if saved.record:
+        _, saved_max_epochs = saved.record["length"]  # the last step may go beyond this limit
+        if 0 < max_epochs < min(saved.epoch, saved_max_epochs):
+            texts.append(f"it has {saved.epoch:g} epochs, over num_train_epochs={max_epochs}")
+    return [Change(text, Policy(refused=Refused.ALWAYS)) for text in texts]
 
 
-def _describe(trainer: Trainer, method: Any, name: Any) -> Experiment:
-    args, model, data = trainer.args, trainer.model, trainer.train_dataset
-    experiment = Experiment(name, model, args.world_size)
-    declared = args.__dataclass_fields__
-    own = {
-        k: v for k, v in vars(args).items() if k in declared or type(v) in (int, float, str, bool)
-    }
-    for key in (*TrainingArguments.__dataclass_fields__, GPU_COUNT, "mixed_precision"):
-        own.pop(key, None)
-    experiment.add(own | {key: getattr(args, key, None) for key in OTHER_ARGUMENTS})
-    values = {key: getattr(args, key, None) for key in TRAINING_ARGUMENTS}
-    values["compressor"], values["synchronizer"] = method
-    sharded = checkpoints.uses_fsdp2(trainer)  # from the first call of `train` on
-    counted = [p for p in model.parameters() if has_mean(p) or (sharded and is_dtensor(p))]
-    values["the number of parameters"] = sum(p.numel() for p in counted)
-    experiment.add(values, Refused.ALWAYS)
-    experiment.add({"warmup_steps": args.warmup_steps}, Refused.ALWAYS, scales=True)
-    experiment.add({"optim_target_modules": args.optim_target_modules}, Refused.IF_NAMED)
-    _add_optimizer(experiment, trainer)
-    # Trainer computes its position in the data from these.
-    values = {key: getattr(args, key, None) for key in DATA_ARGUMENTS}
-    experiment.add(values, Refused.ALWAYS, OnResume.MIXES)
-    values = {"split_batches": trainer.accelerator.split_batches}
-    experiment.add(values, Refused.IF_NAMED, OnResume.MIXES)
-    batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
-    experiment.add({"the global batch size": batch}, Refused.ALWAYS, OnResume.MIXES, scales=True)
-    experiment.add_data("train_dataset", len(data) if has_length(data) else None, [data])
-    for key in ("config", "peft_config"):
-        _add_configuration(experiment, key, getattr(model, key, None), is_argument=False)
-    return experiment
+# -- the record of this run ----------------------------------------------------------------------
 
 
-def _add_optimizer(experiment: Experiment, trainer: Trainer) -> None:
-    args, overridden = trainer.args, OnResume.OVERRIDDEN
-    values = {key: getattr(args, key) for key in OPTIMIZER_ARGUMENTS}
-    experiment.add(values, Refused.IN_SWEEP, overridden)
-    experiment.add({"learning_rate": args.learning_rate}, Refused.IN_SWEEP, overridden, scales=True)
-    if trainer.optimizer is not None and not trainer.state.global_step:
-        schedulers = [] if trainer.lr_scheduler is None else [trainer.lr_scheduler]
-        experiment.add_optimizers([trainer.optimizer])
-        experiment.add_schedulers(schedulers, Refused.IF_NAMED)
-    elif trainer.optimizer_cls_and_kwargs:
-        cls, options = trainer.optimizer_cls_and_kwargs
-        keys = options.keys() - settings.NOT_OPTIONS - {"model", "optimizer_dict"}
-        experiment.add({"optimizers": [cls]}, Refused.IF_NAMED)
-        values = {f"optimizer.{key}": options[key] for key in keys}
-        experiment.add(values, Refused.IF_NAMED, overridden, scales=True)
-
-
-def _add_configuration(experiment: Experiment, name: str, value: Any, is_argument: bool) -> None:
-    """Add a model's configuration. The arguments of its class define the training."""
-    if not issubclass(type(value), PretrainedConfig):
-        if not is_argument:
-            experiment.add({name: value})
-        elif isinstance(value, float) and name.count(".") == 1:  # such as a dropout rate
-            experiment.add({name: value}, Refused.ALWAYS)
-        else:
-            experiment.add({name: value}, Refused.IF_NAMED, OnResume.MIXES)
-        return
-    values = dict(vars(value))
-    source = Path(values.pop(MODEL_SOURCE, None) or "").name  # may be in a job's scratch folder
-    if name == "config" and not source.startswith("checkpoint-"):
-        experiment.add({"the pretrained model": source}, Refused.ALWAYS, OnResume.MIXES)
-    classes: Any = type(value).__mro__
-    arguments = {key for cls in classes for key in inspect.signature(cls.__init__).parameters}
-    defining = arguments - vars(PretrainedConfig()).keys() - SET_BY_TRAINER
-    for key, item in values.items():
-        _add_configuration(experiment, f"{name}.{key}", item, is_argument=key in defining)
-
-
-def _record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
+def _new_record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
     """Return the record of this run; see `checkpoints`."""
-    args, callbacks = trainer.args, _stateful_callbacks(trainer)
-    stoppers = [[each, each.state().get("args")] for each in callbacks] or [
-        each
-        for each in trainer.callback_handler.callbacks
-        if not type(each).__module__.startswith("transformers.")
-    ]
+    args = trainer.args
+    stoppers = _possible_stoppers(trainer)
     return {
         "experiment": experiment.record,
         "weights": None,
@@ -261,40 +263,74 @@ def _record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
     }
 
 
+def _possible_stoppers(trainer: Trainer) -> list[Any]:
+    """Return the callbacks that may stop the run early.
+
+    These are the ones with a state, such as `EarlyStoppingCallback`, each with its arguments. If
+    there is none, they are all that are not Transformers' own.
+    """
+    if stateful := _stateful_callbacks(trainer):
+        return [[callback, callback.state().get("args")] for callback in stateful]
+    return [
+        callback
+        for callback in trainer.callback_handler.callbacks
+        if not type(callback).__module__.startswith("transformers.")
+    ]
+
+
 def _stateful_callbacks(trainer: Trainer) -> list[Any]:
     callbacks = trainer.callback_handler.callbacks
     return [callback for callback in callbacks if isinstance(callback, ExportableState)]
-
-
-def stream_position(saved: Saved, accumulation: int) -> tuple[int, int]:
-    """Return the pass in which a stream without a length continues, and the batches to skip."""
-    current = math.ceil(saved.epoch) - 1
-    if saved.record.get("epoch_ended"):
-        return current + 1, 0
-    # Trainer's epoch is the pass plus its steps over max_steps. A last, short step is a fraction.
-    steps = math.ceil(round((saved.epoch - current) * saved.stream_steps, 3))
-    return current, steps * accumulation
-
-
-def restore_state(trainer: Trainer, start: Start) -> None:
-    """Restore what Trainer's resume leaves out, and put the record into its state."""
-    state = trainer.state
-    args = trainer.args
-    callbacks = _stateful_callbacks(trainer)
-    if start.saved:
-        state.compute_steps(args, state.max_steps)  # or the checkpoint's intervals would apply
-        best = start.saved.folder.parent / start.saved.best
-        if start.saved.best and best.is_dir():  # the directory may have been copied or moved
-            state.best_model_checkpoint = str(best)
-        for callback in () if args.restore_callback_states_from_checkpoint else callbacks[::-1]:
-            saved = state.stateful_callbacks.get(type(callback).__name__) or {}
-            saved = saved.pop() if isinstance(saved, list) else saved  # each save appends to it
-            for name, value in saved.get("attributes", {}).items():
-                setattr(callback, name, value)
-    export_state(trainer, start.record)
 
 
 def export_state(trainer: Trainer, record: dict[str, Any]) -> None:
     """Put the record and the present state of all callbacks into the Trainer's state."""
     current = TrainerState(stateful_callbacks=[*_stateful_callbacks(trainer), trainer.control])
     trainer.state.stateful_callbacks = current.stateful_callbacks | {KEY: record}
+
+
+# -- restoring what Trainer leaves out -----------------------------------------------------------
+
+
+def stream_position(saved: Saved, accumulation: int) -> tuple[int, int]:
+    """Return the pass in which a stream without a length continues, and the batches to skip."""
+    current_pass = math.ceil(saved.epoch) - 1
+    if saved.record.get("epoch_ended"):
+        return current_pass + 1, 0
+    # Trainer's epoch is the pass plus its steps over max_steps. A last, short step is a fraction.
+    steps = math.ceil(round((saved.epoch - current_pass) * saved.stream_steps, 3))
+    return current_pass, steps * accumulation
+
+
+def restore_state(trainer: Trainer, start: Start) -> None:
+    """Restore what Trainer's resume leaves out, and put the record into its state."""
+    if start.saved is not None:
+        state = trainer.state
+        state.compute_steps(trainer.args, state.max_steps)  # or the saved intervals would apply
+        _locate_best_checkpoint(state, start.saved)
+        if not trainer.args.restore_callback_states_from_checkpoint:  # else Trainer has done it
+            _restore_callbacks(trainer)
+    export_state(trainer, start.record)
+
+
+def _locate_best_checkpoint(state: TrainerState, saved: Saved) -> None:
+    """Look for the best checkpoint beside `saved`: the directory may have been copied or moved."""
+    folder = saved.folder.parent / saved.best
+    if saved.best and folder.is_dir():
+        state.best_model_checkpoint = str(folder)
+
+
+def _restore_callbacks(trainer: Trainer) -> None:
+    """Give the stateful callbacks their saved attributes, and leave their arguments as they are.
+
+    Callbacks of one class share a list of states, to which each save appends. So the last callback
+    takes the last state.
+    """
+    for callback in reversed(_stateful_callbacks(trainer)):
+        saved = trainer.state.stateful_callbacks.get(type(callback).__name__)
+        if not saved:
+            continue
+        if isinstance(saved, list):
+            saved = saved.pop()
+        for name, value in saved.get("attributes", {}).items():
+            setattr(callback, name, value)
