@@ -1,4 +1,8 @@
-"""Compression, local SGD, preemption and resuming for the `Trainer` of Transformers."""
+"""Compression, local SGD, preemption and resuming for the `Trainer` of Transformers.
+
+`train` shows the steps. `resume` lists the parts of a resume in order, and `callback` the events
+of Trainer's loop.
+"""
 
 from __future__ import annotations
 
@@ -70,21 +74,14 @@ def train(
     Example:
         `train(trainer, compressor="int8")`
     """
-    synchronizer = synchronizers.made("bsp" if synchronizer is None else synchronizer)
-    within_job(synchronizer, "Transformers' Trainer")
-    method = compressors.make_compressor(compressor), synchronizer
-    _check(trainer, has_method=method != (None, None))
+    method = _make_method(compressor, synchronizer)
+    _check_trainer(trainer, has_method=method != (None, None))
     check_name(experiment)
     callback = _add_callback(trainer, method)
-    start = plan_start(trainer, method, experiment, resume_from_checkpoint)
+    start = plan_start(trainer, method, name=experiment, request=resume_from_checkpoint)
     result = callback.run(start, ignore_keys_for_eval)
     note_result(trainer.args.output_dir, trainer.is_world_process_zero())
-    if callback.hook is not None:
-        traffic = callback.hook.traffic
-        result.metrics.update(sent_bytes=traffic.sent, dense_bytes=traffic.dense)
-        result.metrics.update(total_sent_bytes=traffic.total)
-    elif method != (None, None) and trainer.args.world_size > 1:  # there was nothing to train
-        result.metrics.update(sent_bytes=0, dense_bytes=0, total_sent_bytes=0)
+    _add_traffic(result, trainer, callback)
     return result
 
 
@@ -118,19 +115,16 @@ def synchronize(trainer: Trainer) -> None:
             callback.hook.synchronize()
 
 
-def _add_callback(trainer: Trainer, method: tuple[Any, Any]) -> Callback:
-    """Return our callback. A model keeps its hook, so a second call keeps the callback."""
-    callback: Any = trainer.pop_callback(Callback) or Callback(trainer, *method)
-    trainer.add_callback(callback)
-    if method != callback.method:
-        raise UsageError(
-            f"this Trainer already has the compressor and synchronizer {callback.method}, and "
-            f"cannot change them to {method}; create a new Trainer"
-        )
-    return callback
+def _make_method(
+    compressor: CompressorArgument, synchronizer: SynchronizerArgument | None
+) -> tuple[Any, Any]:
+    """Return the compressor and the synchronizer as objects. Dense training has neither."""
+    synchronizer = synchronizers.made("bsp" if synchronizer is None else synchronizer)
+    within_job(synchronizer, "Transformers' Trainer")
+    return compressors.make_compressor(compressor), synchronizer
 
 
-def _check(trainer: Trainer, has_method: bool) -> None:
+def _check_trainer(trainer: Trainer, has_method: bool) -> None:
     """Raise UsageError if the Trainer's configuration cannot work."""
     if not isinstance(trainer, Trainer):
         raise UsageError(f"train() takes a transformers.Trainer, not {type(trainer).__name__!r}")
@@ -140,7 +134,18 @@ def _check(trainer: Trainer, has_method: bool) -> None:
             f"{size} ranks were started, but Trainer is not distributed, so each would train its "
             "own model; without a GPU, pass use_cpu=True to TrainingArguments"
         )
-    if has_method and uses_fsdp2(trainer):
+    if has_method:
+        _check_has_replicas(trainer)
+    if trainer.args.save_only_model:
+        raise UsageError(
+            "save_only_model=True leaves the optimizer out of checkpoints, so a stopped run could "
+            "not resume; remove it, and use save_total_limit to save space"
+        )
+
+
+def _check_has_replicas(trainer: Trainer) -> None:
+    """Raise UsageError if Trainer shards the model, except with FSDP2 in several replicas."""
+    if uses_fsdp2(trainer):
         layout = getattr(trainer.accelerator, "parallelism_config", None)
         if layout is None or layout.dp_replicate_size == 1:
             raise UsageError(
@@ -148,14 +153,36 @@ def _check(trainer: Trainer, has_method: bool) -> None:
                 "over all ranks; pass parallelism_config=ParallelismConfig(dp_replicate_size="
                 "NODES, dp_shard_size=RANKS_PER_NODE) to TrainingArguments"
             )
-    elif has_method and (trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled):
+    elif trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
         name = "fsdp" if trainer.is_fsdp_enabled else "deepspeed"
         raise UsageError(
             "a compressor or synchronizer needs DDP or version 2 of FSDP; remove "
             f"{name}= from TrainingArguments, or call train(trainer) without a method"
         )
-    if trainer.args.save_only_model:
+
+
+def _add_callback(trainer: Trainer, method: tuple[Any, Any]) -> Callback:
+    """Return our callback. A model keeps its hook, so a second call keeps the callback."""
+    compressor, synchronizer = method
+    callback: Any = trainer.pop_callback(Callback)
+    if callback is None:
+        callback = Callback(trainer, compressor=compressor, synchronizer=synchronizer)
+    trainer.add_callback(callback)
+    if method != callback.method:
         raise UsageError(
-            "save_only_model=True leaves the optimizer out of checkpoints, so a stopped run could "
-            "not resume; remove it, and use save_total_limit to save space"
+            f"this Trainer already has the compressor and synchronizer {callback.method}, and "
+            f"cannot change them to {method}; create a new Trainer"
         )
+    return callback
+
+
+def _add_traffic(result: TrainOutput, trainer: Trainer, callback: Callback) -> None:
+    """Add the bytes that the method has sent, if there is one on several ranks."""
+    has_method = callback.method != (None, None)
+    if callback.hook is not None:
+        traffic = callback.hook.traffic
+        result.metrics.update(
+            sent_bytes=traffic.sent, dense_bytes=traffic.dense, total_sent_bytes=traffic.total
+        )
+    elif has_method and trainer.args.world_size > 1:  # there was nothing to train
+        result.metrics.update(sent_bytes=0, dense_bytes=0, total_sent_bytes=0)

@@ -1,5 +1,15 @@
 """The callback that runs a method, evaluations, saves and stops in Trainer's loop.
 
+Trainer sends its events in this order, and `Callback` is the last to get each of them:
+
+    on_train_begin    registers the method, and resumes (`Callback._resume`)
+    on_step_end       asks whether to stop, and prepares what Trainer does next
+      on_log          prepares what another callback has requested in this event
+      on_evaluate     prepares a save that depends on the metrics
+      on_save         completes the checkpoint, and exits if the run is to stop
+    on_epoch_end      prepares likewise, and the same three events may follow
+    on_train_end      averages the weights that callbacks have written
+
 After a step or an epoch, Trainer logs, evaluates and then saves. No event marks the end of that,
 and one evaluation may call `on_evaluate` several times. The model therefore holds the replicas'
 mean until the next event of the training loop.
@@ -13,7 +23,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -61,15 +71,21 @@ class Callback(TrainerCallback):
         self._model: torch.nn.Module | None = None  # the DDP or FSDP2 model
         self._unsaved: dict[str, Any] | None = None  # the method's state, until Trainer takes it
         self._monitor: Any = None  # a StopMonitor during training
-        self._stopping = self._exits_on_save = False
+        self._stopping = False  # the ranks have agreed to stop after this step
+        self._exits_on_save = False  # the save for that stop is the next one
         self.stopped_by_loop = False  # should_training_stop was set after a step or an epoch
         self._log_due = False  # other calls of on_log may come on one rank only
         self._metrics_due = 0  # calls of on_evaluate that may still bring the best model's metric
         self._saved_at = -1  # the step
         self._save_began = 0.0  # includes an evaluation before the save, as a stop would
-        self._evaluation, self._overrides = ExitStack(), ExitStack()
+        self._evaluation = ExitStack()  # holds the replicas' mean in the model
+        self._overrides = ExitStack()  # undoes `_override`
         self._generators: Any = None  # as they were before the evaluation that is going on
         trainer.callback_handler.callbacks.insert(0, _FirstCallback(trainer, self))
+        self._wrap_methods(trainer)
+
+    def _wrap_methods(self, trainer: Trainer) -> None:
+        """Wrap the methods of Trainer for which no event comes at the right time."""
         for name in LOADER_METHODS:  # no event comes between an evaluation's loader and its workers
             setattr(trainer, name, partial(_protected_loader, getattr(trainer, name)))
         is_available(internals.RESUMING)  # say now, and not at the next start, that it is not
@@ -80,47 +96,48 @@ class Callback(TrainerCallback):
             if hasattr(trainer, name):
                 setattr(trainer, name, partial(wrapper, getattr(trainer, name)))
 
-    def _find_position(self, load_state: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Return the epoch and the batches to skip. Trainer assumes a stream's first pass."""
-        position = load_state(*args, **kwargs)
-        trainer, saved = self._trainer, self._start.saved
-        skips = trainer.state.num_train_epochs == sys.maxsize and not trainer.args.ignore_data_skip
-        if skips and saved and saved.epoch and saved.stream_steps:
-            return stream_position(saved, trainer.args.gradient_accumulation_steps)
-        return position
-
-    def note_epoch_end(self, ended: bool) -> None:
-        if self._start.record:
-            self._start.record["epoch_ended"] = ended
+    # -- one call of `train` ---------------------------------------------------------------------
 
     def run(self, start: Start, ignore_keys_for_eval: list[str] | None) -> TrainOutput:
         """Call `trainer.train`, and save the result if the run has ended. Collective."""
-        trainer, saved = self._trainer, start.saved
+        trainer = self._trainer
         self._start = start
-        if saved:
+        folder = None
+        if start.saved is not None:
             require(internals.RESUMING)
-            say(trainer, f"resuming from {saved.folder}")
+            folder = str(start.saved.folder)
+            say(trainer, f"resuming from {folder}")
         try:
             with self._evaluation, self._overrides:
-                folder = saved and str(saved.folder)
                 result = trainer.train(folder, ignore_keys_for_eval=ignore_keys_for_eval)
         except _NothingToTrain:
-            return self._end_without_training(saved.record.get("metrics") if saved else None)
+            final_metrics = None if start.saved is None else start.saved.record.get("metrics")
+            return self._end_without_training(final_metrics)
         finally:
-            self._start, self._generators = Start({}), None
-            if self._monitor is not None:  # after an error; other ranks may be elsewhere
-                self._monitor.release()
-                self._monitor = None
-        state = trainer.state
-        # A callback that saves and stops, as at a time budget, expects the run to go on later.
-        paused = self._saved_at == state.global_step < state.max_steps and not start.record["ended"]
-        if not paused and (self._model is not None or trainer.args.world_size == 1):
+            self._forget_start()
+        can_save_model = self._model is not None or trainer.args.world_size == 1
+        if can_save_model and not self._is_paused(start):
             export_state(trainer, start.record | {"ended": True})
             checkpoints.save_final(trainer, result.metrics)
         return result
 
+    def _forget_start(self) -> None:
+        self._start = Start({})
+        self._generators = None
+        if self._monitor is not None:  # after an error; other ranks may be elsewhere
+            self._monitor.release()
+            self._monitor = None
+
+    def _is_paused(self, start: Start) -> bool:
+        """Return whether a callback has saved and stopped, as at a time budget, to go on later."""
+        state = self._trainer.state
+        has_saved_this_step = self._saved_at == state.global_step
+        has_steps_left = state.global_step < state.max_steps
+        return has_saved_this_step and has_steps_left and not start.record["ended"]
+
     def _end_without_training(self, final_metrics: dict[str, float] | None) -> TrainOutput:
-        trainer, state = self._trainer, self._trainer.state
+        trainer = self._trainer
+        state = trainer.state
         text = f"nothing to train: the checkpoint has {state.global_step} steps"
         if state.global_step < state.max_steps:
             text += " and has stopped early; to continue, name a checkpoint"
@@ -133,42 +150,126 @@ class Callback(TrainerCallback):
         trainer.is_in_train = False
         return TrainOutput(state.global_step, metrics.get("train_loss", 0.0), metrics)
 
+    # -- starting and resuming -------------------------------------------------------------------
+
+    def _find_position(self, load_state: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Return the epoch and the batches to skip. Trainer assumes a stream's first pass."""
+        position = load_state(*args, **kwargs)
+        trainer = self._trainer
+        is_stream = trainer.state.num_train_epochs == sys.maxsize  # the data has no length
+        if not is_stream or trainer.args.ignore_data_skip:
+            return position
+        saved = self._start.saved
+        if saved is None or not saved.epoch:  # no batch has been read
+            return position
+        if not saved.stream_steps:  # the saved run's data had a length
+            return position
+        return stream_position(saved, trainer.args.gradient_accumulation_steps)
+
     def on_train_begin(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
-        start = self._start
-        if state.global_step and start.saved is None:
+        saved = self._start.saved
+        if state.global_step and saved is None:
             raise UsageError("resume with train(trainer, ...): trainer.train() omits method state")
-        self._stopping = self._exits_on_save = self.stopped_by_loop = False
-        self._saved_at = -1
-        self._monitor = self._monitor or StopMonitor()  # auto_find_batch_size begins again
-        steps.note_loaded(state.global_step)
-        restore_state(self._trainer, start)
-        if start.saved:
-            self._monitor.resumed(state.global_step)
-            self._override("eval_on_start", False)  # early stopping would count it
-            if self._trainer.is_world_process_zero():
-                directory = start.saved.folder.parent
-                resumes.note_load(directory, state.global_step, is_newest=start.is_newest)
-        if start.saved and start.saved.folder.name == checkpoints.FINAL and start.finished:
-            raise _NothingToTrain
-        self._register(kwargs["optimizer"].optimizer)
-        if start.saved:
-            self._load_method_state(start.saved)
-            if start.finished or state.global_step >= state.max_steps:
-                raise _NothingToTrain
+        self._watch_for_stops(state)
+        if saved is None:
+            export_state(self._trainer, self._start.record)
+            self._register(kwargs["optimizer"])
+        else:
+            self._resume(saved, state, kwargs["optimizer"])
         if args.eval_on_start:
             self._begin_evaluation()
+
+    def _watch_for_stops(self, state: TrainerState) -> None:
+        """Forget the stops and saves of an earlier call, and start the monitor."""
+        self._stopping = False
+        self._exits_on_save = False
+        self.stopped_by_loop = False
+        self._saved_at = -1
+        if self._monitor is None:  # auto_find_batch_size begins again
+            self._monitor = StopMonitor()
+        steps.note_loaded(state.global_step)
+
+    def _resume(self, saved: checkpoints.Saved, state: TrainerState, optimizer: Any) -> None:
+        """Complete the resume, once Trainer has loaded the weights, its state and the optimizer."""
+        start = self._start
+        restore_state(self._trainer, start)
+        self._note_resume(saved, state.global_step)
+        self._override("eval_on_start", False)  # early stopping would count it
+        if start.finished and saved.folder.name == checkpoints.FINAL:  # it has no method state
+            raise _NothingToTrain
+        self._register(optimizer)
+        self._load_method_state(saved)
+        if start.finished or state.global_step >= state.max_steps:
+            raise _NothingToTrain
+
+    def _note_resume(self, saved: checkpoints.Saved, step: int) -> None:
+        """Record the step for the parts that check whether restarts make progress."""
+        self._monitor.resumed(step)
+        if self._trainer.is_world_process_zero():
+            resumes.note_load(saved.folder.parent, step, is_newest=self._start.is_newest)
+
+    def _register(self, accelerated_optimizer: Any) -> None:
+        """Install the method on the model that Trainer has just created or reused."""
+        trainer = self._trainer
+        optimizer = accelerated_optimizer.optimizer
+        compressor, synchronizer = self.method
+        has_method = self.method != (None, None)
+        model = trainer.model if checkpoints.uses_fsdp2(trainer) else _find_ddp(trainer, has_method)
+        if not has_method:
+            self._model = model
+        elif model is None:
+            self._log("the compressor and synchronizer are not used in a single process")
+        elif model is self._model and self.hook is not None:
+            # The weights may have been replaced, as by the best model. That is no local update.
+            self.hook.load_state_dict(self.hook._own_state())
+        else:
+            self._model = model
+            scaler = trainer.accelerator.scaler
+            self.hook = register_synchronizer(
+                model, optimizer, synchronizer or "bsp", compressor=compressor, scaler=scaler
+            )
+            self.hook._strategy.exit_check.disable()
+            optimizer.register_state_dict_post_hook(self._add_method_state)
+
+    def _load_method_state(self, saved: checkpoints.Saved) -> None:
+        """Load it from the optimizer's file, or with FSDP2 from a folder of its own."""
+        name = str(saved.folder)
+        method_state = checkpoints.read_method_state(saved.folder)
+        is_sharded = (saved.folder / checkpoints.KEY).is_dir()
+        if self.hook is None:
+            if is_sharded or method_state is not None:
+                self._log(f"dropping the method state in {name!r}: no method is active")
+            return
+        if method_state is not None:
+            with self.hook._strategy.state.keeping_pieces():
+                self.hook.load_state_dict(method_state)
+            return
+        is_loaded = False
+        if is_sharded:
+            is_loaded = checkpoints.load_sharded_method(self.hook, saved.folder)
+        if not is_loaded:
+            self._log(f"{name!r} has no method state; the method starts from zero")
+
+    # -- the events of the loop ------------------------------------------------------------------
 
     def on_step_end(
         self, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         steps.note_step(state.global_step)
         self.note_epoch_end(control.should_epoch_stop)
-        self._stopping = not control.should_training_stop and self._monitor.should_stop()
+        if control.should_training_stop:
+            self._stopping = False
+        else:
+            self._stopping = self._monitor.should_stop()
         # After an epoch's last step, stop in on_epoch_end: a resumed run would skip that event.
         ends_epoch = float(state.epoch).is_integer()
         if ends_epoch and (self._stopping or args.save_strategy == "epoch"):
-            self._collect_method_state(state)  # so that an evaluation sees what will be saved
+            self._collect_method_state()  # so that an evaluation sees what will be saved
         self._prepare(args, state, control, exits=self._stopping and not ends_epoch)
+
+    def note_epoch_end(self, ended: bool) -> None:
+        if self._start.record:
+            self._start.record["epoch_ended"] = ended
 
     def on_epoch_end(
         self, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -181,90 +282,40 @@ class Callback(TrainerCallback):
             self._follow_requests(args, state, control)
 
     def on_evaluate(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
-        if self._monitor is None:
+        if self._monitor is None:  # an evaluation outside training
             return
         if self._generators is not None:
             rng.restore(self._generators)
-        if args.save_strategy != "best":
-            if control.should_save:
-                self._begin_save(args, state)
-        elif self._metrics_due:
-            self._metrics_due -= 1
-            is_best = _is_best(args, state, kwargs["metrics"])
-            if is_best is not None:
-                self._metrics_due = 0
-            elif not self._metrics_due:  # a subclass adds the metric later, so Trainer may save
-                self._collect_method_state(state)
-            if is_best:
-                self._begin_save(args, state)
+        if args.save_strategy == "best":
+            if self._metrics_due:
+                self._begin_save_if_best(args, state, kwargs["metrics"])
+        elif control.should_save:
+            self._begin_save(args, state)
         self._notice_end(state, control)
 
     def on_save(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
-        if args.should_save and self._unsaved is not None:
-            raise SaveFailed(
-                f"checkpoint {state.global_step} lacks the method's state: the optimizer's "
-                "state_dict() does not call that of torch.optim.Optimizer; use another optimizer"
-            )
-        self._unsaved, self._saved_at = None, state.global_step
-        self._trainer.accelerator.wait_for_everyone()  # for rank 0's files
-        if args.should_save:
-            checkpoints.saving_marker(args.output_dir, state.global_step).unlink(missing_ok=True)
-        self._monitor.saved(state.global_step, time.monotonic() - self._save_began)
-        if self._trainer.is_world_process_zero():
-            remedy = "leave out resume_from_checkpoint"
-            resumes.note_save(args.output_dir, state.global_step, remedy)
+        self._complete_save(args, state.global_step)
+        self._note_save(args, state.global_step)
         # Exit here: the end of train() may load the best model and delete this checkpoint.
         if self._exits_on_save and not control.should_training_stop:
-            monitor, self._monitor = self._monitor, None
-            if monitor.outcome.verdict == REQUEUE:
-                note_requeue(self._trainer.is_world_process_zero())
-            monitor.close()
-            say(self._trainer, f"{monitor.outcome.why}; saved after step {state.global_step}")
-            sys.exit(monitor.exit_code)
+            self._exit(state.global_step)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if self.hook is not None and self._model is not None and self.method[1] is not None:
-            ddp = self._model if isinstance(self._model, DistributedDataParallel) else None
-            tensors = _weights(ddp.module if ddp else self._model)
-            for name in ddp.parameters_to_ignore if ddp else ():
-                tensors.pop(name, None)
-            if names := average_differing(tensors, self.hook.comm):
-                self._log(f"averaged {len(names)} tensors, such as {names[0]!r}, after training")
+        self._average_written_weights()
         self._monitor.saved(state.global_step)  # progress, even with save_strategy="no"
         self._monitor.finished()
-        self._monitor = self._unsaved = None
+        self._monitor = None
+        self._unsaved = None
 
-    def _register(self, optimizer: torch.optim.Optimizer) -> None:
-        """Install the method on the model that Trainer has just created or reused."""
-        compressor, synchronizer = self.method
-        trainer, has_method = self._trainer, self.method != (None, None)
-        model = trainer.model if checkpoints.uses_fsdp2(trainer) else _find_ddp(trainer, has_method)
-        if not has_method:
-            self._model = model
-        elif model is None:
-            self._log("the compressor and synchronizer are not used in a single process")
-        elif model is self._model and self.hook is not None:
-            # The weights may have been replaced, as by the best model. That is no local update.
-            self.hook.load_state_dict(self.hook._own_state())
-        else:
-            self._model, scaler = model, trainer.accelerator.scaler
-            self.hook = register_synchronizer(
-                model, optimizer, synchronizer or "bsp", compressor=compressor, scaler=scaler
-            )
-            self.hook._strategy.exit_check.disable()
-            optimizer.register_state_dict_post_hook(self._add_method_state)
+    def _average_written_weights(self) -> None:
+        """With local steps, callbacks may have written each rank's own weights into the model."""
+        _, synchronizer = self.method
+        if self.hook is None or self._model is None or synchronizer is None:
+            return
+        if names := average_differing(_replicated_weights(self._model), self.hook.comm):
+            self._log(f"averaged {len(names)} tensors, such as {names[0]!r}, after training")
 
-    def _load_method_state(self, checkpoint: checkpoints.Saved) -> None:
-        saved, name = checkpoints.read_method_state(checkpoint.folder), str(checkpoint.folder)
-        sharded = (checkpoint.folder / checkpoints.KEY).is_dir()
-        if self.hook is None:
-            if sharded or saved is not None:
-                self._log(f"dropping the method state in {name!r}: no method is active")
-        elif saved is not None:
-            with self.hook._strategy.state.keeping_pieces():
-                self.hook.load_state_dict(saved)
-        elif not (sharded and checkpoints.load_sharded_method(self.hook, checkpoint.folder)):
-            self._log(f"{name!r} has no method state; the method starts from zero")
+    # -- evaluating, saving and stopping ---------------------------------------------------------
 
     def _prepare(self, args: Any, state: TrainerState, control: Any, exits: bool) -> None:
         """Get ready for what follows a step or an epoch."""
@@ -272,7 +323,8 @@ class Callback(TrainerCallback):
         self._save_began = time.monotonic()
         self._log_due = control.should_log
         self._unsaved = None
-        self.stopped_by_loop, self._exits_on_save = control.should_training_stop, exits
+        self.stopped_by_loop = control.should_training_stop
+        self._exits_on_save = exits
         if exits:
             control.should_save = True
             if args.save_strategy == "best":  # a worse metric would cancel the save
@@ -280,6 +332,10 @@ class Callback(TrainerCallback):
         self._follow_requests(args, state, control)
 
     def _follow_requests(self, args: Any, state: TrainerState, control: TrainerControl) -> None:
+        """Begin the save and the evaluation that `control` asks for.
+
+        With `save_strategy="best"`, the metrics of the evaluation decide whether Trainer saves.
+        """
         if control.should_evaluate and args.save_strategy == "best":
             datasets = self._trainer.eval_dataset
             self._metrics_due = len(datasets) if isinstance(datasets, dict) else 1
@@ -291,10 +347,11 @@ class Callback(TrainerCallback):
 
     def _notice_end(self, state: TrainerState, control: TrainerControl) -> None:
         """Record a stop that a metric has caused, and end the last round."""
-        if control.should_training_stop and not self.stopped_by_loop and self._start.record:
+        is_stopped_by_metric = control.should_training_stop and not self.stopped_by_loop
+        if is_stopped_by_metric and self._start.record:
             self._start.record["ended"] = True
-        ends = control.should_training_stop or (state.epoch or 0) >= state.num_train_epochs
-        if ends and self.hook is not None:
+        ends_run = control.should_training_stop or (state.epoch or 0) >= state.num_train_epochs
+        if ends_run and self.hook is not None:
             self.hook.synchronize()
 
     def _begin_evaluation(self) -> None:
@@ -310,25 +367,74 @@ class Callback(TrainerCallback):
             with weights, rng.preserved():  # the next batch has been drawn
                 self._evaluation.close()
 
+    def _begin_save_if_best(self, args: Any, state: TrainerState, metrics: dict[str, Any]) -> None:
+        """Foresee whether Trainer will save a new best model.
+
+        Each evaluation dataset has its own `on_evaluate`, and one of them brings the metric. If
+        none does, a subclass adds it later, so Trainer may save.
+        """
+        self._metrics_due -= 1
+        value = metrics.get("eval_" + args.metric_for_best_model.removeprefix("eval_"))
+        if value is None:
+            if self._metrics_due == 0:
+                self._collect_method_state()
+            return
+        self._metrics_due = 0
+        if _is_best(args, state, value):
+            self._begin_save(args, state)
+
     def _begin_save(self, args: Any, state: TrainerState) -> None:
         if args.should_save:
             checkpoints.begin_save(args.output_dir, state.global_step)
-        self._collect_method_state(state)
+        self._collect_method_state()
 
-    def _collect_method_state(self, state: TrainerState) -> None:
+    def _collect_method_state(self) -> None:
         if self.hook is not None:
             self._unsaved = None  # frees an earlier copy
             self._unsaved = self.hook._state_for_writers()
 
     def _add_method_state(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
-        if self._unsaved is None:
+        """Save the collected state with the optimizer's. A hook of `optimizer.state_dict()`."""
+        method_state = self._unsaved
+        if method_state is None:
             return
-        unsaved, self._unsaved = self._unsaved, None
-        if checkpoints.uses_fsdp2(self._trainer):  # all ranks are here; Trainer would gather it
-            output_dir, step = self._trainer.args.output_dir, self._trainer.state.global_step
-            checkpoints.save_sharded_method(self.hook, output_dir, step)
+        self._unsaved = None
+        trainer = self._trainer
+        if checkpoints.uses_fsdp2(trainer):  # all ranks are here; Trainer would gather it
+            step = trainer.state.global_step
+            checkpoints.save_sharded_method(self.hook, trainer.args.output_dir, step)
         else:
-            state_dict[checkpoints.KEY] = unsaved
+            state_dict[checkpoints.KEY] = method_state
+
+    def _complete_save(self, args: Any, step: int) -> None:
+        """Check that Trainer has taken the method's state, and wait until all ranks have saved."""
+        if args.should_save and self._unsaved is not None:
+            raise SaveFailed(
+                f"checkpoint {step} lacks the method's state: the optimizer's "
+                "state_dict() does not call that of torch.optim.Optimizer; use another optimizer"
+            )
+        self._unsaved = None
+        self._saved_at = step
+        self._trainer.accelerator.wait_for_everyone()  # for rank 0's files
+        if args.should_save:
+            checkpoints.saving_marker(args.output_dir, step).unlink(missing_ok=True)
+
+    def _note_save(self, args: Any, step: int) -> None:
+        """Record the save, for the margin before the time limit and the checks of progress."""
+        self._monitor.saved(step, time.monotonic() - self._save_began)
+        if self._trainer.is_world_process_zero():
+            remedy = "leave out resume_from_checkpoint"
+            resumes.note_save(args.output_dir, step, remedy)
+
+    def _exit(self, step: int) -> NoReturn:
+        """End the process after the save for a stop. Collective."""
+        monitor = self._monitor
+        self._monitor = None
+        if monitor.outcome.verdict == REQUEUE:
+            note_requeue(self._trainer.is_world_process_zero())
+        monitor.close()
+        say(self._trainer, f"{monitor.outcome.why}; saved after step {step}")
+        sys.exit(monitor.exit_code)
 
     def _override(self, name: str, value: Any) -> None:
         """Change one of the TrainingArguments until the next step or epoch ends."""
@@ -345,7 +451,8 @@ class _FirstCallback(TrainerCallback):
     """Ends an evaluation before the other callbacks see the next event of the training loop."""
 
     def __init__(self, trainer: Trainer, last: Callback) -> None:
-        self._trainer, self._last = trainer, last
+        self._trainer = trainer
+        self._last = last
 
     def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
         # restore_callback_states_from_checkpoint appends new callbacks.
@@ -391,19 +498,33 @@ def _loads_best(trainer: Trainer) -> bool:
     return bool(trainer.args.load_best_model_at_end and trainer.state.best_model_checkpoint)
 
 
-def _is_best(args: Any, state: TrainerState, metrics: dict[str, float]) -> bool | None:
-    """Return whether Trainer will find a new best model; None if its metric is not among these."""
-    value = metrics.get("eval_" + args.metric_for_best_model.removeprefix("eval_"))
+def _is_best(args: Any, state: TrainerState, value: float) -> bool:
+    """Return whether Trainer will take a model whose metric has `value` for its new best."""
     sign = 1 if args.greater_is_better else -1
     best = -math.inf if state.best_metric is None else sign * state.best_metric
-    return None if value is None else bool(sign * value > best)
+    return bool(sign * value > best)
 
 
 def _weights(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     """Return the parameters and buffers, or this rank's shards of them."""
     reshard(model)
-    tensors = *model.named_parameters(), *model.named_buffers()
-    return {name: x for name, tensor in tensors if has_mean(x := values_of(shard_of(tensor)))}
+    tensors = [*model.named_parameters(), *model.named_buffers()]
+    weights = {}
+    for name, tensor in tensors:
+        values = values_of(shard_of(tensor))
+        if has_mean(values):
+            weights[name] = values
+    return weights
+
+
+def _replicated_weights(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the weights of a DDP or FSDP2 model, without those that DDP ignores."""
+    if not isinstance(model, DistributedDataParallel):
+        return _weights(model)
+    weights = _weights(model.module)
+    for name in model.parameters_to_ignore:
+        weights.pop(name, None)
+    return weights
 
 
 @contextmanager

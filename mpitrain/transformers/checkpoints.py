@@ -48,7 +48,8 @@ from mpitrain.utils import filesystem
 from mpitrain.utils.log import get_logger
 
 LOG = get_logger(__name__)
-TRAINER_STATE, OPTIMIZER = "trainer_state.json", "optimizer.pt"
+TRAINER_STATE = "trainer_state.json"
+OPTIMIZER = "optimizer.pt"
 TORCH_FILES = [OPTIMIZER, "scheduler.pt", "scaler.pt", "rng_state*.pth", "pytorch_model*.bin"]
 TORCH_FILES += ["optimizer.bin"]  # of FSDP
 KEY = "mpitrain"
@@ -70,9 +71,16 @@ class Saved(NamedTuple):
 def read(folder: Path) -> Saved:
     state = json.loads((folder / TRAINER_STATE).read_bytes())
     record = (state.get("stateful_callbacks") or {}).get(KEY, {})
-    epoch, best = state["epoch"] or 0, Path(state["best_model_checkpoint"] or "").name
-    steps = state["max_steps"] if state.get("num_train_epochs") == sys.maxsize else 0
-    return Saved(record.get("start", 0), state["global_step"], folder, epoch, best, record, steps)
+    is_stream = state.get("num_train_epochs") == sys.maxsize
+    return Saved(
+        start=record.get("start", 0),
+        step=state["global_step"],
+        folder=folder,
+        epoch=state["epoch"] or 0,
+        best=Path(state["best_model_checkpoint"] or "").name,
+        record=record,
+        stream_steps=state["max_steps"] if is_stream else 0,
+    )
 
 
 def find_all(output_dir: Path, quiet: bool = False) -> list[Saved]:
@@ -88,7 +96,9 @@ def find_all(output_dir: Path, quiet: bool = False) -> list[Saved]:
 
 
 def _folders(output_dir: Path) -> Iterator[Path]:
-    for folder in output_dir.iterdir() if output_dir.exists() else ():
+    if not output_dir.exists():
+        return
+    for folder in output_dir.iterdir():
         if re.fullmatch(r"checkpoint-\d+", folder.name) and folder.is_dir():
             yield folder
 
@@ -102,7 +112,8 @@ def newest_complete(found: list[Saved]) -> Saved | None:
             _log_skipped(folder, defect)
         elif saving_marker(folder.parent, saved.step).exists():
             LOG.warning("%r may lack a rank's random state: its save did not finish", str(folder))
-            unfinished = unfinished or saved
+            if unfinished is None:
+                unfinished = saved
         else:
             return saved
     return unfinished  # better than step 0: Trainer may have deleted the older ones
@@ -189,16 +200,27 @@ def find_defect(checkpoint: Path) -> str:
         return f"it has no {TRAINER_STATE}"
     except ValueError:
         return f"its {TRAINER_STATE} is truncated"
-    for path in (path for pattern in TORCH_FILES for path in checkpoint.glob(pattern)):
-        with path.open("rb") as file:  # each rank writes its own RNG state, perhaps after rank 0
-            if not zipfile.is_zipfile(file):
+    for pattern in TORCH_FILES:  # each rank writes its own RNG state, perhaps after rank 0
+        for path in checkpoint.glob(pattern):
+            if not _is_whole_archive(path):
                 return f"its {path.name} is truncated"
     for path in checkpoint.glob("*.safetensors"):
-        try:
-            safe_open(path, "pt")  # compares the header with the file's size
-        except SafetensorError:
+        if not _is_whole_safetensors(path):
             return f"its {path.name} is truncated"
     return ""
+
+
+def _is_whole_archive(path: Path) -> bool:
+    with path.open("rb") as file:  # given a path, `is_zipfile` would hide an I/O error
+        return zipfile.is_zipfile(file)
+
+
+def _is_whole_safetensors(path: Path) -> bool:
+    try:
+        safe_open(path, "pt")  # compares the header with the file's size
+    except SafetensorError:
+        return False
+    return True
 
 
 def read_method_state(checkpoint: Path) -> dict[str, Any] | None:
