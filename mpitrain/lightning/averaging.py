@@ -25,7 +25,9 @@ class AveragingScope:
     """
 
     def __init__(self, trainer: Any, method: RegisteredMethod, local: bool) -> None:
-        self._trainer, self._method, self._local = trainer, method, local
+        self._trainer = trainer
+        self._method = method
+        self._local = local
         self._block: ExitStack | None = None
         self._own: dict[str, Tensor] = {}  # this rank's derived weights, during a validation
         self.generators: dict[str, bytes] | None = None  # from before the validation that is due
@@ -38,13 +40,16 @@ class AveragingScope:
 
     def close(self, error: BaseException | None = None) -> None:
         """Continue the round. With an error, this is local."""
-        block, self._block, self.generators = self._block, None, None
+        block = self._block
+        self._block = None
+        self.generators = None
         if block is not None:
             with rng.preserved():
                 block.__exit__(None if error is None else type(error), error, None)
 
     def begin_validation(self) -> None:
-        self.generators = self.generators or rng.capture()
+        if not self.generators:
+            self.generators = rng.capture()
         self.open()
         self._own = {name: x.to("cpu", copy=True) for name, x in self._derived().items()}
         self._average(self._derived())
@@ -53,7 +58,8 @@ class AveragingScope:
         for name, tensor in self._derived().items():
             tensor.copy_(self._own.get(name, tensor))
         rng.restore(self.generators or {})
-        self._own, self.generators = {}, None
+        self._own = {}
+        self.generators = None
 
     def full_state_dict(self, keep_divided: bool) -> dict[str, Any]:
         """Return the method's state for a save, which averages the derived weights for good."""
@@ -80,7 +86,8 @@ class AveragingScope:
 
     def _derived(self) -> dict[str, Tensor]:
         """Return the weights in the callbacks' states, such as moving averages."""
-        trainer, states = self._trainer, {}
+        trainer = self._trainer
+        states = {}
         for callback in trainer.callbacks if self._local else ():
             state = callback.state_dict()
             if isinstance(callback, callbacks.WeightAveraging):  # it saves its average as the model
@@ -108,8 +115,10 @@ def _tensors(value: Any, name: str, depth: int = 5) -> Iterator[tuple[str, Tenso
     """Yield the dense floating-point tensors in nested containers, which may have cycles."""
     if isinstance(value, torch.nn.Module):
         value = dict([*value.named_parameters(), *value.named_buffers()])
-    if isinstance(value, Tensor) and value.is_floating_point() and value.layout == torch.strided:
-        yield name, value.detach()
-    elif isinstance(value, (dict, list, tuple)) and depth:
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+    if isinstance(value, Tensor):
+        if value.is_floating_point() and value.layout == torch.strided:
+            yield name, value.detach()
+    elif isinstance(value, (dict, list, tuple)) and depth > 0:
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, item in items:
             yield from _tensors(item, f"{name}.{key}", depth - 1)

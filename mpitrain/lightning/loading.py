@@ -7,7 +7,7 @@ import os
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path, PosixPath, PurePosixPath
 from typing import Any
 
@@ -33,9 +33,13 @@ def launch(
 
     def run() -> Any:
         call = inspect.signature(function).bind(*args, **kwargs)
-        if trainer is not None and trainer.state.fn == "fit" and "ckpt_path" in call.arguments:
-            given = call.arguments["ckpt_path"], call.arguments.get("weights_only")
-            call.arguments["ckpt_path"] = trainer.strategy._choose_checkpoint(trainer, *given)
+        is_fit = trainer is not None and trainer.state.fn == "fit"
+        if is_fit and "ckpt_path" in call.arguments:
+            call.arguments["ckpt_path"] = trainer.strategy._choose_checkpoint(
+                trainer,
+                path=call.arguments["ckpt_path"],
+                weights_only=call.arguments.get("weights_only"),
+            )
         return function(*call.args, **call.kwargs)
 
     return type(launcher).launch(launcher, run, trainer=trainer)
@@ -48,38 +52,65 @@ def find_last(trainer: Any, weights_only: bool | None, stopped: str) -> str:
     Lightning tells runs apart by the directory of `ModelCheckpoint`, so they may share a root.
     """
     root = trainer.default_root_dir
-    folders = [Path(x.dirpath or _default_folder(trainer)).resolve() for x in savers(trainer)]
+    folders = _saver_folders(trainer)
+    is_of_this_run = cache(partial(_is_of_this_run, trainer, folders, weights_only))
 
-    def is_inside(path: str) -> bool:
-        return not folders or any(map(Path(path).resolve().is_relative_to, folders))
+    def is_own_stop(path: str) -> bool:
+        return Path(path).name.startswith(stopped) and is_of_this_run(path)
 
-    @cache
-    def is_of_this_run(path: str) -> bool:
-        if is_inside(path) or Path(path).parent != Path(root):
-            return is_inside(path)
-        states = trainer.strategy.load_checkpoint(path, weights_only).get("callbacks", {}).values()
-        saved = [x["dirpath"] for x in states if isinstance(x, dict) and x.get("dirpath")]
-        if not (found := any(map(is_inside, saved))):
-            LOG.info("ckpt_path='last' skips %r, whose ModelCheckpoints save in %s", path, saved)
-        return found
-
-    if not find_newest(root, lambda x: Path(x).name.startswith(stopped) and is_of_this_run(x)):
+    if find_newest(root, is_own_stop) is None:
         return "last"
     ours = find_newest(root, is_of_this_run)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that there is none
-        theirs = internals.resolve_last(trainer)
-    if ours and theirs and not is_truncated(theirs):  # another strategy may have continued the run
-        return str(max(ours, theirs, key=lambda path: get_filesystem(path).modified(path)))
-    return ours or "last"
+        lightnings = internals.resolve_last(trainer)
+    if ours is None:
+        return "last"
+    if not lightnings or is_truncated(lightnings):
+        return ours
+    # Another strategy may have continued the run.
+    return str(max(ours, lightnings, key=lambda path: get_filesystem(path).modified(path)))
+
+
+def _is_of_this_run(
+    trainer: Any, folders: list[Path], weights_only: bool | None, path: str
+) -> bool:
+    """Return whether a checkpoint is of the run whose `ModelCheckpoint`s save in `folders`.
+
+    The strategy's own files are in the root, so they are loaded to see where their savers saved.
+    """
+    if _is_inside(path, folders):
+        return True
+    if Path(path).parent != Path(trainer.default_root_dir):
+        return False
+    states = trainer.strategy.load_checkpoint(path, weights_only).get("callbacks", {}).values()
+    saved = [each["dirpath"] for each in states if isinstance(each, dict) and each.get("dirpath")]
+    if any(_is_inside(directory, folders) for directory in saved):
+        return True
+    LOG.info("ckpt_path='last' skips %r, whose ModelCheckpoints save in %s", path, saved)
+    return False
+
+
+def _is_inside(path: str, folders: list[Path]) -> bool:
+    """Return whether `path` is in one of the folders. A run that has none owns every path."""
+    if not folders:
+        return True
+    resolved = Path(path).resolve()
+    return any(resolved.is_relative_to(folder) for folder in folders)
+
+
+def _saver_folders(trainer: Any) -> list[Path]:
+    return [Path(saver.dirpath or _default_folder(trainer)).resolve() for saver in savers(trainer)]
 
 
 def _default_folder(trainer: Any) -> str:
     """Return the folder below which a `ModelCheckpoint` without `dirpath` saves in every start."""
-    if (logger := trainer.logger) is None:
+    logger = trainer.logger
+    if logger is None:
         return os.path.join(trainer.default_root_dir, "checkpoints")
     version = "" if internals.takes_next_version(logger) else logger.version
-    version = version if isinstance(version, str) else f"version_{version}"
+    if not isinstance(version, str):
+        version = f"version_{version}"
     return os.path.join(logger.save_dir or trainer.default_root_dir, str(logger.name), version)
 
 

@@ -1,10 +1,14 @@
-"""Relates a start to the checkpoint that it loads: its experiment, its end and its best model."""
+"""Relates a start to the checkpoint that it loads: its experiment, its end and its best model.
+
+Each setting of the experiment says when a finished run refuses a change of it; see `Refused` and
+`Policy` in `checkpoint.experiment`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import PurePath
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from torch.utils import data
@@ -28,6 +32,14 @@ RATES = ("optimizer.lr", "optimizer.max_lr", "optimizer.min_lr")
 _searched = WeakKeyDictionary[Any, tuple[str, ...]]()  # by trainer, the options that a Tuner sets
 
 
+class _LoaderParts(NamedTuple):
+    """What a training loader reads, and in which order. Each may be None."""
+
+    dataset: Any
+    batch_sampler: Any
+    sampler: Any
+
+
 def savers(trainer: Any) -> list[callbacks.ModelCheckpoint]:
     return [
         callback
@@ -42,24 +54,36 @@ def is_tuning(trainer: Any) -> bool:
     return any(map(internals.exits_early, finders))
 
 
+# -- the experiment ------------------------------------------------------------------------------
+
+
 def describe(trainer: Any) -> Experiment:
     """Describe the settings, before a checkpoint or a scheduler changes them."""
     strategy = trainer.strategy
     experiment = Experiment(strategy.experiment, trainer.lightning_module, trainer.world_size)
-    values = dict(resolve_method(strategy.compressor, strategy.synchronizer or "bsp"))
-    experiment.add(values | {name: getattr(trainer, name) for name in SETTINGS}, Refused.ALWAYS)
-    experiment.add({name: getattr(trainer, name) for name in MINOR_SETTINGS}, Refused.IF_NAMED)
+    method = dict(resolve_method(strategy.compressor, strategy.synchronizer or "bsp"))
+    experiment.add(method | _read_settings(trainer, SETTINGS), refused=Refused.ALWAYS)
+    experiment.add(_read_settings(trainer, MINOR_SETTINGS), refused=Refused.IF_NAMED)
     limit = repr(trainer.limit_train_batches)  # 1 is one batch, and 1.0 all
-    experiment.add({"limit_train_batches": limit}, Refused.IF_NAMED, per_rank=True)
+    experiment.add({"limit_train_batches": limit}, refused=Refused.IF_NAMED, per_rank=True)
     if is_tuning(trainer):
         _searched[trainer] = RATES  # each start may find another rate
     experiment.add_optimizers(trainer.optimizers, ignore=_searched.get(trainer, ()))
     experiment.add_schedulers(_schedulers(trainer), Refused.ALWAYS)
-    for label, owner in {"module": trainer.lightning_module, "data": trainer.datamodule}.items():
-        hparams = getattr(owner, "hparams", {})
-        items = dict.items(hparams) if isinstance(hparams, dict) else [("", hparams)]
-        experiment.add({f"{label}.hparams.{key}".rstrip("."): x for key, x in items})
+    experiment.add(_read_hyperparameters(trainer.lightning_module, "module"))
+    experiment.add(_read_hyperparameters(trainer.datamodule, "data"))
     return experiment
+
+
+def _read_settings(trainer: Any, names: tuple[str, ...]) -> dict[str, Any]:
+    return {name: getattr(trainer, name) for name in names}
+
+
+def _read_hyperparameters(owner: Any, label: str) -> dict[str, Any]:
+    hparams = getattr(owner, "hparams", {})
+    if not isinstance(hparams, dict):
+        return {f"{label}.hparams": hparams}
+    return {f"{label}.hparams.{key}".rstrip("."): value for key, value in dict.items(hparams)}
 
 
 def _schedulers(trainer: Any) -> list[Any]:
@@ -70,28 +94,50 @@ def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None
     """Describe the training data on rank 0, unless it may change with the epoch."""
     if trainer.reload_dataloaders_every_n_epochs or not trainer.is_global_zero:
         return
-    sizes, batches = [], accumulation * trainer.world_size
+    batches_per_step = accumulation * trainer.world_size
+    batch_sizes = []
     for index, loader in enumerate(CombinedLoader(trainer.train_dataloader).flattened):
-        loader = loader._loader if type(loader) is PositionedLoader else loader
-        dataset, batcher = (attribute(loader, x, None) for x in ("dataset", "batch_sampler"))
-        sampler: Any = attribute(loader if batcher is None else batcher, "sampler", batcher)
-        if type(sampler) is DistributedSamplerWrapper:
-            sampler = internals.wrapped_sampler(sampler)
-        if type(sampler) in INDEX_LISTS:
-            sampler = data.SubsetRandomSampler(sampler)
-        name, length = f"training dataset {index}", None
-        if type(sampler) in ASK_LENGTH:
-            length = len(getattr(sampler, "data_source", getattr(sampler, "dataset", ())))
-        elif type(sampler) is Sampler:
-            length = sampler.length
-        experiment.add_data(name, length, [dataset, sampler])
-        order = {key: attribute(sampler, key) for key in ("seed", "shuffle")}
+        parts = _inspect_loader(loader)
+        name = f"training dataset {index}"
+        experiment.add_data(name, _dataset_length(parts.sampler), [parts.dataset, parts.sampler])
+        order = {key: attribute(parts.sampler, key) for key in ("seed", "shuffle")}
         experiment.add({f"{name}'s sampler": order})
-        size = attribute(batcher, "batch_size", None)
-        sizes.append(size * batches if type(size) is int else f"{batches} batches")
-    experiment.add({"the global batch size": sizes}, Refused.IF_NAMED, scales=True)
+        batch_sizes.append(_global_batch_size(parts.batch_sampler, batches_per_step))
+    experiment.add({"the global batch size": batch_sizes}, refused=Refused.IF_NAMED, scales=True)
     steps = trainer.num_training_batches / accumulation
     experiment.add({"the steps of an epoch": steps}, per_rank=True)
+
+
+def _inspect_loader(loader: Any) -> _LoaderParts:
+    """Return the parts of a loader without our wrapper and Lightning's. It runs no user code."""
+    if type(loader) is PositionedLoader:
+        loader = loader._loader
+    batch_sampler = attribute(loader, "batch_sampler")
+    if batch_sampler is None:
+        sampler = attribute(loader, "sampler")
+    else:  # one without a sampler, such as `mt.Sampler`, chooses the indices itself
+        sampler = attribute(batch_sampler, "sampler", default=batch_sampler)
+    if type(sampler) is DistributedSamplerWrapper:
+        sampler = internals.wrapped_sampler(sampler)
+    if type(sampler) in INDEX_LISTS:  # `add_data` finds the indices in this class
+        sampler = data.SubsetRandomSampler(sampler)
+    return _LoaderParts(attribute(loader, "dataset"), batch_sampler, sampler)
+
+
+def _dataset_length(sampler: Any) -> int | None:
+    """Return the length of the sampler's dataset, if the sampler itself uses that length."""
+    if type(sampler) in ASK_LENGTH:
+        return len(getattr(sampler, "data_source", getattr(sampler, "dataset", ())))
+    if type(sampler) is Sampler:
+        return sampler.length
+    return None
+
+
+def _global_batch_size(batch_sampler: Any, batches_per_step: int) -> int | str:
+    size = attribute(batch_sampler, "batch_size")
+    if type(size) is not int:
+        return f"{batches_per_step} batches"
+    return size * batches_per_step
 
 
 def judge(trainer: Any, experiment: Experiment, saved: Any, finished: bool, newest: Any) -> None:
@@ -111,13 +157,17 @@ def judge(trainer: Any, experiment: Experiment, saved: Any, finished: bool, newe
             )
     except Mismatch as error:
         refusal = error
-    if refusal := trainer.strategy.broadcast(refusal):
+    refusal = trainer.strategy.broadcast(refusal)
+    if refusal is not None:
         raise refusal
+
+
+# -- the end of the run --------------------------------------------------------------------------
 
 
 def describe_limits(trainer: Any) -> dict[str, Any]:
     """Return the settings that can end a run. A `Timer` restores its own stop."""
-    limits = {name: getattr(trainer, name) for name in LENGTHS}
+    limits = _read_settings(trainer, LENGTHS)
     for each in trainer.callbacks:
         if isinstance(each, callbacks.EarlyStopping):
             thresholds = each.stopping_threshold, each.divergence_threshold
@@ -128,36 +178,81 @@ def describe_limits(trainer: Any) -> dict[str, Any]:
 
 
 def limits_of_stop(trainer: Any, limits: Mapping[str, Any], final: bool) -> dict[str, Any]:
-    """Return the `limits` under which `should_stop` holds in later starts; none for a pause."""
-    stoppers = trainer.early_stopping_callbacks
-    causes = [x.state_key for x in stoppers if x.stopped_epoch or x.stopping_reason_message]
-    names = [*LENGTHS, *(causes or limits)] if trainer.should_stop and (final or causes) else []
-    return {name: value for name, value in limits.items() if name in names}
+    """Return the `limits` under which `should_stop` holds in later starts; none for a pause.
+
+    If an `EarlyStopping` shows that it has stopped the run, these are its own and the lengths. Any
+    other stop holds only if it is `final`, and under all limits, because its cause is unknown.
+    """
+    if not trainer.should_stop:
+        return {}
+    causes = [
+        stopper.state_key
+        for stopper in trainer.early_stopping_callbacks
+        if stopper.stopped_epoch or stopper.stopping_reason_message
+    ]
+    if causes:
+        return {name: value for name, value in limits.items() if name in (*LENGTHS, *causes)}
+    return dict(limits) if final else {}
+
+
+def stop_still_holds(stopped_by: Mapping[str, Any] | None, limits: Mapping[str, Any]) -> bool:
+    """Return whether a saved run has stopped, and this start has all its `limits_of_stop`."""
+    if not stopped_by:
+        return False
+    return stopped_by.items() <= limits.items()
+
+
+def forget_early_stop(trainer: Any) -> None:
+    """Clear the traces that `limits_of_stop` reads, for a run that continues beyond that stop."""
+    for stopper in trainer.early_stopping_callbacks:
+        stopper.stopped_epoch = 0
+        stopper.stopping_reason_message = None
+
+
+# -- the callbacks -------------------------------------------------------------------------------
 
 
 def prepare_callbacks(trainer: Any, checkpoint: Mapping[str, Any], defaults: list[Any]) -> None:
-    """Call it before the callbacks load their states.
+    """Adapt the callbacks and their saved states to this start, before they load those states.
 
     The savers in `defaults` continue in the directory of the logger's earlier version. In a new
     one they would forget the best model.
     """
-    if checkpoint.get("global_step") and trainer.global_step == 0 and not is_tuning(trainer):
-        # The optimizer's state has the rate, and a search would discard the loaded checkpoint.
-        trainer.callbacks = [
-            x for x in trainer.callbacks if type(x) is not callbacks.LearningRateFinder
-        ]
+    _remove_rate_finders(trainer, checkpoint)
     for callback in trainer.callbacks:
-        if not (state := checkpoint.get("callbacks", {}).get(callback.state_key)):
+        state = checkpoint.get("callbacks", {}).get(callback.state_key)
+        if not state:
             continue
         if isinstance(callback, callbacks.EarlyStopping):
-            state["patience"] = callback.patience
-        if not isinstance(callback, callbacks.ModelCheckpoint):
-            continue
-        if not (callback.every_n_epochs or callback.monitor):  # or it saves this step again
-            internals.mark_saved(callback, checkpoint["global_step"])
-        old, new = (PurePath(path or "") for path in (state.get("dirpath"), callback.dirpath))
-        if callback in defaults and trainer.loggers and old.parent.parent == new.parent.parent:
-            callback.dirpath = state["dirpath"]
+            state["patience"] = callback.patience  # this start's applies
+        if isinstance(callback, callbacks.ModelCheckpoint):
+            _skip_saved_step(callback, checkpoint)
+            if callback in defaults and _has_same_logger_name(trainer, callback, state):
+                callback.dirpath = state["dirpath"]
+
+
+def _remove_rate_finders(trainer: Any, checkpoint: Mapping[str, Any]) -> None:
+    """The optimizer's state has the rate, and a search would discard the loaded checkpoint."""
+    is_resume = checkpoint.get("global_step") and trainer.global_step == 0
+    if is_resume and not is_tuning(trainer):
+        trainer.callbacks = [
+            each for each in trainer.callbacks if type(each) is not callbacks.LearningRateFinder
+        ]
+
+
+def _skip_saved_step(saver: Any, checkpoint: Mapping[str, Any]) -> None:
+    """Keep a saver that goes only by steps or time from saving the checkpoint's step again."""
+    if not saver.every_n_epochs and not saver.monitor:
+        internals.mark_saved(saver, checkpoint["global_step"])
+
+
+def _has_same_logger_name(trainer: Any, saver: Any, state: Mapping[str, Any]) -> bool:
+    """Return whether a saver's directory differs from the saved one at most in `version_N`."""
+    if not trainer.loggers:
+        return False
+    saved = PurePath(state.get("dirpath") or "")  # NAME/version_N/checkpoints
+    current = PurePath(saver.dirpath or "")
+    return saved.parent.parent == current.parent.parent
 
 
 def warn_if_only_best_is_saved(trainer: Any) -> None:
