@@ -2,10 +2,27 @@
 
 It adapts `register_compression`, `register_synchronizer` and `StopMonitor`. The method's state and
 the ranks' random generators are stored under the key "mpitrain" of Lightning's own checkpoints.
+
+Lightning performs a resume itself, and calls the strategy on the way. In this order:
+
+    _choose_checkpoint          replaces `ckpt_path`; the launcher calls it (`loading.launch`)
+    load_checkpoint             reads the file
+    load_model_state_dict       loads the weights, and prepares the callbacks for their states
+    setup                       registers the method, and describes this start's settings
+    load_optimizer_state_dict   `_resume` restores an early stop and the position in the loop;
+                                then the states of the optimizers and the method are loaded
+    process_dataloader          skips the batches that are done
+    on_train_start              compares the settings, which include the loaders, restores the
+                                generators and metrics, and does what was due after the save
+    on_train_batch_start        forgets the checkpoint
+
+A run that has ended never reaches `on_train_start`, so `_resume` compares its settings.
+`position` knows Lightning's loop, `restart` the settings and callbacks, and `history` the files.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import time
@@ -13,7 +30,7 @@ import warnings
 from collections.abc import Mapping
 from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -52,7 +69,7 @@ from .framework import (
 )
 from .history import append_history, find_newest, read_history
 from .loaders import PositionedLoader, has_our_sampler, reload_train_loader, set_epoch
-from .position import LoopPosition, describe_epoch, ends_epoch, validation_is_due
+from .position import LoopPosition, describe_epoch, ends_epoch, ends_run, validation_is_due
 
 LOG = get_logger(__name__)
 KEY = "mpitrain"
@@ -70,8 +87,10 @@ def last_checkpoint(trainer: Trainer) -> str | None:
     if os.path.isdir(trainer.default_root_dir):
         fence.remove_superseded(trainer.default_root_dir)
     newest = find_newest(trainer.default_root_dir)
-    if isinstance(strategy := getattr(trainer, "strategy", None), MPITrainStrategy):
-        strategy._records_end, strategy._newest = True, newest
+    strategy = getattr(trainer, "strategy", None)
+    if isinstance(strategy, MPITrainStrategy):
+        strategy._records_end = True
+        strategy._newest = newest
     return newest
 
 
@@ -128,30 +147,38 @@ class MPITrainStrategy(DDPStrategy):
         check_name(experiment)
         within_job(synchronizer, "Lightning")
         super().__init__(**kwargs)
-        self.compressor, self.synchronizer, self.experiment = compressor, synchronizer, experiment
-        self.resume, self.keep_divided = resume, keep_divided
+        self.compressor = compressor
+        self.synchronizer = synchronizer
+        self.experiment = experiment
+        self.resume = resume
+        self.keep_divided = keep_divided
+        # The parts of a `fit`.
         self.method: DDPState | FSDPState | None = None
         self._monitor: StopMonitor | None = None
         self._averaging: AveragingScope | None = None
         self._hooks: list[Callback] = []  # among the trainer's callbacks during `fit`
         self._synchronized: Any = None  # the optimizers whose steps the synchronizer counts
+        # Resuming.
         self._loaded: Mapping[str, Any] = {}  # our entry in the checkpoint of a resume
         self._position: LoopPosition | None = None  # from a resume to its first batch
-        self._resumes = False  # a Tuner loads checkpoints too, in the middle of `fit`
+        self._resumes = False  # the next load is the resume; a Tuner's come in the middle of `fit`
         self._default_savers: list[Any] = []  # the `ModelCheckpoint`s without a `dirpath`
         self._settings: Any = None  # the `Experiment` of this `fit`
         self._newest: str | None = None  # what `last_checkpoint` has returned
-        self._limits: dict[str, Any] = {}
+        self._limits: dict[str, Any] = {}  # the settings that can end this `fit`
         self._accumulation = 1  # before hooks change it
+        # What the program's way of resuming implies.
         self._records_end = False  # a program that uses no checkpoints gets none
-        self._checks_saves = False  # whether the next start could read them
+        self._checks_saves = False  # whether to check that the next start could read a save
         self._has_chosen = False  # whether Lightning has let us choose a checkpoint
+        # Saving.
         self._saved_at: tuple[int, int, bool] | None = None  # `_progress` at the last save
         self._trained: dict[str, torch.Tensor] = {}  # the weights before `on_train_end`
         self._method_state: dict[str, Any] | None = None  # of the save in progress
         self._save_began = 0.0
+        # Stopping.
         self._step = 0  # after which `should_stop` was last called
-        self._postponed = False
+        self._postponed = False  # whether a requested stop has waited for one step
         self._stop_is_final = False  # or `trainer.should_stop` is a pause, as at a time budget
 
     def __repr__(self) -> str:
@@ -178,14 +205,15 @@ class MPITrainStrategy(DDPStrategy):
     def set_world_ranks(self) -> None:
         """Take `devices` and `num_nodes` from the launcher, unless they fit its ranks."""
         me = launch.identity()
-        if 1 < me.size == self.world_size != self.num_nodes * self.num_processes:
+        has_launchers_ranks = me.size > 1 and me.size == self.world_size
+        if has_launchers_ranks and me.size != self.num_nodes * self.num_processes:
             assert self.accelerator is not None
             devices = self.parallel_devices or []
             if len(devices) < me.local_size:
                 wanted = self.accelerator.parse_devices(me.local_size)
                 devices = self.accelerator.get_parallel_devices(wanted)
             self.parallel_devices = devices[: me.local_size]
-            self.num_nodes = -(-me.size // me.local_size)
+            self.num_nodes = math.ceil(me.size / me.local_size)
         super().set_world_ranks()
 
     @property
@@ -194,7 +222,11 @@ class MPITrainStrategy(DDPStrategy):
 
     def setup_environment(self) -> None:
         super().setup_environment()
-        self.method = self._synchronized = self._averaging = self._position = self._saved_at = None
+        self.method = None
+        self._synchronized = None
+        self._averaging = None
+        self._position = None
+        self._saved_at = None
         self._default_savers = [x for x in restart.savers(self._trainer) if x.dirpath is None]
 
     def setup(self, trainer: Any) -> None:
@@ -208,17 +240,24 @@ class MPITrainStrategy(DDPStrategy):
                 "ckpt_path=last_checkpoint(trainer)"
             )
         polling.active = True  # or the launcher's signals would reach Lightning's handlers
-        first, last = self._hooks = [_BeforeCallbacks(), _AfterCallbacks()]
-        trainer.callbacks = [first, *trainer.callbacks, last]
-        self._resumes, self._postponed = trainer.ckpt_path is not None, False
+        self._add_callbacks(trainer)
+        self._resumes = trainer.ckpt_path is not None
+        self._postponed = False
         self._stop_is_final = False
         self._accumulation = trainer.accumulate_grad_batches
         self.method = self._register()
         if self.method is not None:
             self.method._strategy.exit_check.disable()
-            self._averaging = AveragingScope(trainer, self.method, self._synchronized is not None)
+            has_synchronizer = self._synchronized is not None
+            self._averaging = AveragingScope(trainer, self.method, local=has_synchronizer)
         self._settings = restart.describe(trainer)
         self._limits = restart.describe_limits(trainer)
+
+    def _add_callbacks(self, trainer: Any) -> None:
+        first = _BeforeCallbacks()
+        last = _AfterCallbacks()
+        self._hooks = [first, last]
+        trainer.callbacks = [first, *trainer.callbacks, last]
 
     def _register(self) -> DDPState | FSDPState | None:
         assert self.model is not None
@@ -235,19 +274,21 @@ class MPITrainStrategy(DDPStrategy):
             self.model, optimizers, self.synchronizer, compressor=self.compressor, scaler=scaler
         )
 
-    def _watch(self) -> None:
+    def _start_monitor(self) -> None:
         """Take over the signals. Lightning sets its handlers after `setup`, and restores all."""
-        if self._monitor is None and self._trainer.state.fn == "fit":
-            self._monitor = StopMonitor(dist.group.WORLD)
-            self._step = self._trainer.global_step
-            steps.note_loaded(self._step)
-            if self._position is not None and self.is_global_zero:
-                self._monitor.resumed(self._step)
-                self._note_load()
+        if self._monitor is not None or self._trainer.state.fn != "fit":
+            return
+        self._monitor = StopMonitor(dist.group.WORLD)
+        self._step = self._trainer.global_step
+        steps.note_loaded(self._step)
+        if self._position is not None and self.is_global_zero:
+            self._monitor.resumed(self._step)
+            self._note_load()
 
     def _note_load(self) -> None:
         """Saves count as the root's, wherever a `ModelCheckpoint` puts them."""
-        root, path = self._trainer.default_root_dir, str(self._trainer.ckpt_path)
+        root = self._trainer.default_root_dir
+        path = str(self._trainer.ckpt_path)
         directory = root if path in read_history(root) else os.path.dirname(path)
         resumes.note_load(directory, self._step, is_newest=path == self._newest)
 
@@ -266,32 +307,196 @@ class MPITrainStrategy(DDPStrategy):
         if self._hooks:
             trainer: Any = self._trainer
             trainer.callbacks = [each for each in trainer.callbacks if each not in self._hooks]
-        self._loaded, self._trained = {}, {}
+        self._loaded = {}
+        self._trained = {}
         super().teardown()
 
-    # -- training --------------------------------------------------------------------------------
+    # -- resuming, in the order of the calls -----------------------------------------------------
+
+    def _choose_checkpoint(self, trainer: Any, path: Any, weights_only: bool | None) -> Any:
+        """Return the `ckpt_path` for a `fit` that was called with `path`. Collective.
+
+        With `resume=True`, "last" and no path mean the newest checkpoint, and any other path
+        stands. Without it, only "last" is resolved. Trial runs keep what they were given.
+        """
+        self._has_chosen = True
+        self._checks_saves = weights_only is not False
+        if not self.resume and path != "last":
+            return path
+        if trainer.fast_dev_run or restart.is_tuning(trainer):
+            return path
+        super().setup_environment()  # for the broadcasts: rank 0 alone searches
+        self._records_end = True
+        if not self.resume:
+            return self._find_last(trainer, weights_only)
+        named = path or internals.assigned_path(trainer)
+        if named and path != "last":
+            if self.is_global_zero:
+                _warn_if_not_newest(trainer.default_root_dir, str(named))
+            return path
+        self._newest = self.broadcast(last_checkpoint(trainer) if self.is_global_zero else None)
+        return path if self._newest is None else self._newest
+
+    def _find_last(self, trainer: Any, weights_only: bool | None) -> Any:
+        found = loading.find_last(trainer, weights_only, STOPPED) if self.is_global_zero else None
+        return self.broadcast(found)
+
+    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
+        allowed = torch.serialization.get_safe_globals()  # the context would remove these too
+        with torch.serialization.safe_globals([x for x in loading.PATH_TYPES if x not in allowed]):
+            return super().load_checkpoint(checkpoint_path, weights_only)
+
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        trainer = self._trainer
+        saved = checkpoint["state_dict"]
+        if modules.differs_by_wrappers(saved, trainer.lightning_module):
+            saved = modules.renamed(saved, trainer.lightning_module, module_metadata(saved))
+        super().load_model_state_dict({**checkpoint, "state_dict": saved}, strict)
+        if trainer.state.fn == "fit":
+            # A branch from an older checkpoint must not delete the best model of the first run.
+            continuing_savers = self._default_savers if self._loads_newest() else []
+            restart.prepare_callbacks(trainer, checkpoint, defaults=continuing_savers)
+
+    def _loads_newest(self) -> bool:
+        """Return whether `fit` loads the newest checkpoint of its directory. Collective."""
+        trainer = self._trainer
+        newest = find_newest(trainer.default_root_dir) if self.is_global_zero else None
+        return bool(self.broadcast(newest == str(trainer.ckpt_path)))
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        entry = dict(checkpoint.get(KEY, {}))
+        method_state = entry.pop("method", None)
+        if self._resumes:
+            self._resume(entry)
+        super().load_optimizer_state_dict(checkpoint)
+        if method_state is not None:
+            self._load_method_state(method_state)
+
+    def _resume(self, entry: dict[str, Any]) -> None:
+        """Return to the place of the save. Lightning has just loaded the counters of its loop."""
+        self._restore_stop(entry)
+        position = self._restore_position(entry)
+        if position.finished:
+            self._end_without_training()
+        else:
+            self._restore_trained_weights(entry)
+
+    def _restore_stop(self, entry: Mapping[str, Any]) -> None:
+        if restart.stop_still_holds(entry.get("stopped_by"), self._limits):
+            self._trainer.should_stop = True
+            self._stop_is_final = True
+
+    def _restore_position(self, entry: Mapping[str, Any]) -> LoopPosition:
+        """Correct Lightning's counters, and keep the position and `entry` until the first batch."""
+        trainer = self._trainer
+        position = LoopPosition(trainer, entry)
+        self._position = position
+        self._resumes = False
+        self._loaded = entry
+        has_started_loader = trainer.train_dataloader is not None
+        if has_started_loader or position.finished:  # the settings to compare include the loaders
+            reload_train_loader(trainer)
+        return position
+
+    def _end_without_training(self) -> None:
+        """Leave the program as it was when the saved run ended."""
+        trainer = self._trainer
+        self._compare_settings(finished=True)
+        note_result(trainer.default_root_dir, self.is_global_zero)
+        self._restore_generators()
+        self._restore_metrics()
+        rank_zero_info(
+            f"mpitrain: nothing to train: the run ended at step {trainer.global_step}; to "
+            "continue it, raise max_epochs, max_steps or the limit that stopped it"
+        )
+
+    def _restore_trained_weights(self, entry: Mapping[str, Any]) -> None:
+        """Undo what hooks wrote into the model when the saved run ended."""
+        trained = entry.get("trained", {})
+        for name, tensor in self._weights().items():
+            tensor.copy_(trained.get(name, tensor))
+
+    def _load_method_state(self, method_state: dict[str, Any]) -> None:
+        if self.method is None:
+            rank_zero_only(LOG.info)(
+                "dropping the checkpoint's method state: this run has no compressor or synchronizer"
+            )
+            return
+        state = self.method._strategy.state
+        stays_divided = self.keep_divided or state.stays_divided
+        with state.keeping_pieces() if stays_divided else nullcontext():
+            self.method.load_state_dict(method_state)
+
+    def process_dataloader(self, dataloader: object) -> object:
+        """Protect the workers, skip a resumed run's batches, and set an `mt.Sampler`'s epoch."""
+        protect_if_loader(dataloader)
+        is_stateful = hasattr(dataloader, "state_dict") and hasattr(dataloader, "load_state_dict")
+        trainer = self._trainer
+        if not trainer.training:
+            return dataloader
+        if self._batches_done() <= 0 and not has_our_sampler(dataloader):
+            return dataloader
+        if is_stateful:
+            # Lightning loads its position, but sets the epoch after it has begun to load.
+            set_epoch(dataloader, trainer.current_epoch)
+            return dataloader
+        warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
+        return PositionedLoader(dataloader, lambda: trainer.current_epoch, self._batches_done)
+
+    def _batches_done(self) -> int:
+        return 0 if self._position is None else self._position.batches_done()
 
     def on_train_start(self) -> None:
-        self._watch()
-        self._check_experiment()
-        if not self._trainer.should_stop:  # the run continues beyond any earlier stop
-            for stopper in self._trainer.early_stopping_callbacks:
-                stopper.stopped_epoch, stopper.stopping_reason_message = 0, None
+        """Start the monitor, and complete a resume."""
+        self._start_monitor()
+        self._compare_settings(finished=False)
+        if not self._trainer.should_stop:
+            restart.forget_early_stop(self._trainer)
         if self._records_end:
             restart.warn_if_only_best_is_saved(self._trainer)
         if self._position is not None:
             self._restore_generators()
             self._restore_metrics()
-            self._position.catch_up(self._expect_validation)
+            self._position.catch_up(before_validation=self._expect_validation)
+
+    def _compare_settings(self, finished: bool) -> None:
+        """Add the loaders to the settings, and compare these with a resumed run's. Collective."""
+        trainer = self._trainer
+        restart.add_loaders(self._settings, trainer, self._accumulation)
+        if self._position is not None:
+            saved = self._loaded.get("experiment")
+            restart.judge(trainer, self._settings, saved, finished=finished, newest=self._newest)
+
+    def _restore_generators(self) -> None:
+        generators = self._loaded.get("generators")
+        if not generators:
+            return
+        if self.global_rank < len(generators):
+            rng.restore(generators[self.global_rank] or {})
+        else:
+            rng.seed_new_rank(self.global_rank, generators[0] or {})
+
+    def _restore_metrics(self) -> None:
+        for name, value in self._loaded.get("metrics", {}).items():
+            self._trainer.callback_metrics[name] = value.to(self.root_device)
+
+    # -- training and validation -----------------------------------------------------------------
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        if self._position is not None:
+        if self._position is not None:  # the first batch after a resume
             self._trainer.fit_loop.on_iteration_done()  # or plateau schedulers skip this epoch
-        self._loaded, self._position = {}, None
+        self._loaded = {}
+        self._position = None
         self._continue_round()  # a Tuner removes our callbacks
+        self._check_optimizers()
+
+    def _check_optimizers(self) -> None:
+        """Raise UsageError if an optimizer whose steps the synchronizer counts was replaced."""
         # A wrapper such as Lookahead shares the groups of an optimizer, and steps it.
         groups = {id(each.param_groups[0]) for each in self.optimizers}
-        if any(id(old.param_groups[0]) not in groups for old in self._synchronized or ()):
+        if self._synchronized is None:
+            return
+        if any(id(each.param_groups[0]) not in groups for each in self._synchronized):
             raise UsageError(
                 f"the optimizer was replaced at step {self._trainer.global_step}, and synchronizer="
                 f"{self.synchronizer!r} follows the first: change its param_groups instead, or "
@@ -302,8 +507,16 @@ class MPITrainStrategy(DDPStrategy):
         self._continue_round()  # manual optimization may step at the end of an epoch
         return super().optimizer_step(*args, **kwargs)
 
+    def _expect_validation(self) -> None:
+        """Note the generators: Lightning starts a validation's loader before its first hook."""
+        if self._averaging is None:
+            return
+        trainer = self._trainer
+        if validation_is_due(trainer) or trainer.val_check_batch is None:  # None: it goes by time
+            self._averaging.generators = rng.capture()
+
     def on_validation_start(self) -> None:
-        self._watch()  # the sanity check precedes `on_train_start`
+        self._start_monitor()  # the sanity check precedes `on_train_start`
         if self._averaging is not None:
             self._averaging.open()
 
@@ -314,43 +527,6 @@ class MPITrainStrategy(DDPStrategy):
         if self._trainer.sanity_checking:
             self._continue_round()
 
-    def on_train_end(self) -> None:
-        """Record the end, unless the last checkpoint shows it."""
-        trainer: Any = self._trainer
-        weights = self._weights()
-        if not self._trained:  # a Tuner's trial
-            self._synchronize()
-            return
-        note_result(trainer.default_root_dir, self.is_global_zero)
-        loadable = weights.keys() == self._trained.keys()  # a hook may have merged adapters
-        for name in list(self._trained):
-            if name not in weights or digest(weights[name]) == digest(self._trained[name]):
-                del self._trained[name]
-        if self._averaging is not None:
-            self._averaging.finish({name: weights[name] for name in self._trained})
-        due = self._records_end and bool(self._trained or self._saved_at != self._progress())
-        if self.broadcast(due and loadable) and not trainer.fast_dev_run:
-            self._save(FINISHED)
-
-    def _before_train_end(self) -> None:
-        """Keep the weights for a longer run: hooks may replace them by their moving average."""
-        self._synchronize()
-        self._trained = {name: x.to("cpu", copy=True) for name, x in self._weights().items()}
-
-    def _weights(self) -> dict[str, torch.Tensor]:
-        module = self._trainer.lightning_module
-        tensors = [*module.named_parameters(), *module.named_buffers()]
-        return {name: x.detach() for name, tensor in tensors if has_mean(x := values_of(tensor))}
-
-    def _progress(self) -> tuple[int, int, bool]:
-        trainer = self._trainer
-        epochs: Any = trainer.fit_loop.epoch_progress.current
-        return trainer.global_step, epochs.processed, trainer.should_stop
-
-    def _classify_next_stop(self, final: bool) -> None:
-        if not self._trainer.should_stop:
-            self._stop_is_final = final
-
     def _continue_round(self) -> None:
         if self._averaging is not None:
             self._averaging.close()
@@ -359,52 +535,95 @@ class MPITrainStrategy(DDPStrategy):
         if self._averaging is not None:
             self._averaging.synchronize()
 
-    def _expect_validation(self) -> None:
-        """Note the generators: Lightning starts a validation's loader before its first hook."""
-        trainer = self._trainer
-        if self._averaging and (validation_is_due(trainer) or trainer.val_check_batch is None):
-            self._averaging.generators = rng.capture()
+    # -- stopping and ending ---------------------------------------------------------------------
 
     def _after_batch(self) -> None:
         """Stop if requested, but only after an optimizer step: checkpoints hold no gradients."""
-        trainer, monitor = self._trainer, self._monitor
+        trainer = self._trainer
+        monitor = self._monitor
         if monitor is None or trainer.global_step == self._step:
             return
         self._step = trainer.global_step
         steps.note_step(self._step)
-        last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        if 0 <= trainer.max_steps <= self._step or (ends_epoch(trainer) and last_epoch):
+        if ends_run(trainer):
             self._synchronize()  # for the hooks that run before our `on_train_end`
-        elif monitor.should_stop():
-            # A resume from here would lack the outputs that hooks have collected in the epoch.
-            if (ends_epoch(trainer) or validation_is_due(trainer)) and not self._postponed:
-                self._postponed = True
-            else:
-                self._save_and_exit(monitor)
+            return
+        if not monitor.should_stop():
+            return
+        # A resume from here would lack the outputs that hooks have collected in the epoch.
+        hooks_are_due = ends_epoch(trainer) or validation_is_due(trainer)
+        if hooks_are_due and not self._postponed:
+            self._postponed = True
+        else:
+            self._save_and_exit(monitor)
 
-    def _save_and_exit(self, monitor: StopMonitor) -> None:
+    def _save_and_exit(self, monitor: StopMonitor) -> NoReturn:
         result = monitor.outcome
         assert result is not None
+        is_requeue = result.verdict == outcome.REQUEUE
         path = self._save(STOPPED)
         rank_zero_info(f"mpitrain: {result.why}; step {self._step} is saved in {path}")
-        if result.verdict == outcome.REQUEUE:
+        if is_requeue:
             note_requeue(self.is_global_zero)
         monitor.close()
-        slurm = self.cluster_environment
-        if (
-            result.verdict == outcome.REQUEUE
-            and not config.environment().run_dir  # no batch script of ours requeues the job
-            and isinstance(slurm, SLURMEnvironment)
-            and slurm.auto_requeue
-            and slurm.requeue_signal is not None
-            and callable(signal.getsignal(slurm.requeue_signal))
-        ):
-            signal.raise_signal(slurm.requeue_signal)  # Lightning's handler does, at a safe point
+        if is_requeue:
+            _trigger_auto_requeue(self.cluster_environment)
         raise SystemExit(result.code if self.is_global_zero else 0)
+
+    def _classify_next_stop(self, final: bool) -> None:
+        """Say whether setting `should_stop` from here on ends the run, or only pauses it."""
+        if not self._trainer.should_stop:
+            self._stop_is_final = final
+
+    def _before_train_end(self) -> None:
+        """Keep the weights for a longer run: hooks may replace them by their moving average."""
+        self._synchronize()
+        self._trained = {name: x.to("cpu", copy=True) for name, x in self._weights().items()}
+
+    def on_train_end(self) -> None:
+        """Record the end, unless the last checkpoint shows it."""
+        trainer: Any = self._trainer
+        weights = self._weights()
+        if not self._trained:  # a Tuner's trial
+            self._synchronize()
+            return
+        note_result(trainer.default_root_dir, self.is_global_zero)
+        is_loadable = weights.keys() == self._trained.keys()  # a hook may have merged adapters
+        self._keep_only_overwritten(weights)
+        if self._averaging is not None:
+            self._averaging.finish({name: weights[name] for name in self._trained})
+        is_due = self._records_end and self._has_changed_since_save()
+        saves = self.broadcast(is_due and is_loadable)
+        if saves and not trainer.fast_dev_run:
+            self._save(FINISHED)
+
+    def _keep_only_overwritten(self, weights: Mapping[str, torch.Tensor]) -> None:
+        """Reduce `_trained` to the weights that hooks have changed since `_before_train_end`."""
+        for name in list(self._trained):
+            if name not in weights or digest(weights[name]) == digest(self._trained[name]):
+                del self._trained[name]
+
+    def _has_changed_since_save(self) -> bool:
+        return bool(self._trained) or self._saved_at != self._progress()
+
+    def _progress(self) -> tuple[int, int, bool]:
+        trainer = self._trainer
+        epochs: Any = trainer.fit_loop.epoch_progress.current
+        return trainer.global_step, epochs.processed, trainer.should_stop
+
+    def _weights(self) -> dict[str, torch.Tensor]:
+        module = self._trainer.lightning_module
+        weights = {}
+        for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
+            values = values_of(tensor)
+            if has_mean(values):
+                weights[name] = values.detach()
+        return weights
 
     # -- saving ----------------------------------------------------------------------------------
 
     def _save(self, prefix: str) -> str:
+        """Save under a name that begins with `prefix`, and remove older files of that kind."""
         root = self._trainer.default_root_dir
         prefix = os.path.join(root, prefix)
         path = f"{prefix}{self._trainer.global_step}.ckpt"
@@ -426,159 +645,87 @@ class MPITrainStrategy(DDPStrategy):
     def save_checkpoint(
         self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
     ) -> None:
-        trainer, method_state, self._method_state = self._trainer, self._method_state, None
-        resumable = "optimizer_states" in checkpoint and trainer.state.fn == "fit"
-        self._saved_at = self._progress() if resumable else None
-        if resumable:
-            checkpoint[KEY] = {"method": method_state, **self._describe_run()}
-            self._records_end |= bool(restart.savers(trainer))
+        trainer = self._trainer
+        method_state = self._method_state
+        self._method_state = None
+        is_resumable = "optimizer_states" in checkpoint and trainer.state.fn == "fit"
+        self._saved_at = self._progress() if is_resumable else None
+        if is_resumable:
+            checkpoint[KEY] = self._make_entry(method_state)
+            if restart.savers(trainer):
+                self._records_end = True
         if self.is_global_zero:
             fence.check(f"save {filepath}")
         super().save_checkpoint(checkpoint, filepath, storage_options)
-        if resumable and self.is_global_zero:
-            append_history(trainer.default_root_dir, str(filepath))
-            if self._checks_saves:
-                warned = loading.warn_if_unreadable(trainer.default_root_dir, self.checkpoint_io)
-                self._checks_saves = not warned
-            if self._monitor is not None:
-                self._monitor.saved(trainer.global_step, time.monotonic() - self._save_began)
-                remedy = "pass resume=True to MPITrainStrategy, and no ckpt_path to fit"
-                resumes.note_save(trainer.default_root_dir, trainer.global_step, remedy)
+        if is_resumable and self.is_global_zero:
+            self._note_save(str(filepath))
 
-    def _describe_run(self) -> dict[str, Any]:
+    def _make_entry(self, method_state: dict[str, Any] | None) -> dict[str, Any]:
+        """Return our part of a checkpoint: what a resume needs beyond Lightning's. Collective."""
         trainer = self._trainer
-        generators = [None] * self.world_size if self.is_global_zero else None
-        if dist.is_initialized():
-            before = trainer.validating and self._averaging and self._averaging.generators
-            dist.gather_object(before or rng.capture(), generators, dst=0)
+        generators = self._gather_generators()
         accumulation = trainer.accumulate_grad_batches
         return {
+            "method": method_state,
             **describe_epoch(trainer),
             "generators": generators,
             "accumulation": accumulation if accumulation != self._accumulation else None,
-            "experiment": self._settings and self._settings.record,
+            "experiment": None if self._settings is None else self._settings.record,
             "stopped_by": restart.limits_of_stop(trainer, self._limits, self._stop_is_final),
             "trained": self._trained,
         }
+
+    def _gather_generators(self) -> list[Any] | None:
+        """Return the states of all ranks' random generators, on rank 0. Collective."""
+        generators = [None] * self.world_size if self.is_global_zero else None
+        if dist.is_initialized():
+            dist.gather_object(self._capture_generators(), generators, dst=0)
+        return generators
+
+    def _capture_generators(self) -> dict[str, bytes]:
+        """Return the states with which training continues: a validation's draws are taken back."""
+        averaging = self._averaging
+        if self._trainer.validating and averaging is not None and averaging.generators:
+            return averaging.generators
+        return rng.capture()
+
+    def _note_save(self, path: str) -> None:
+        """List a resumable checkpoint, check that it can be read, and record the progress."""
+        root = self._trainer.default_root_dir
+        append_history(root, path)
+        if self._checks_saves:
+            has_warned = loading.warn_if_unreadable(root, self.checkpoint_io)
+            self._checks_saves = not has_warned
+        if self._monitor is not None:
+            step = self._trainer.global_step
+            self._monitor.saved(step, time.monotonic() - self._save_began)
+            remedy = "pass resume=True to MPITrainStrategy, and no ckpt_path to fit"
+            resumes.note_save(root, step, remedy)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         if self.is_global_zero:
             fence.check(f"remove {filepath}")
         super().remove_checkpoint(filepath)
 
-    # -- resuming --------------------------------------------------------------------------------
 
-    def _choose_checkpoint(self, trainer: Any, path: Any, weights_only: bool | None) -> Any:
-        """Return the `ckpt_path` for a `fit` that was called with `path`. Collective."""
-        self._checks_saves, self._has_chosen = weights_only is not False, True
-        if (
-            not (self.resume or path == "last")
-            or trainer.fast_dev_run
-            or restart.is_tuning(trainer)
-        ):
-            return path
-        super().setup_environment()  # for the broadcasts: rank 0 alone searches
-        self._records_end, root, searches = True, trainer.default_root_dir, self.is_global_zero
-        named = path or internals.assigned_path(trainer)
-        if self.resume and (not named or path == "last"):
-            self._newest = self.broadcast(last_checkpoint(trainer) if searches else None)
-            return self._newest or path
-        if path == "last":
-            found = loading.find_last(trainer, weights_only, STOPPED) if searches else None
-            return self.broadcast(found)
-        if searches and (newest := find_newest(root)) not in (None, str(named)):
-            rank_zero_warn(
-                f"ckpt_path={str(named)!r} overrides resume=True, also after a requeue: leave it "
-                f"out to continue from the newest checkpoint, {newest!r}, or pass resume=False"
-            )
-        return path
+def _warn_if_not_newest(root: str, named: str) -> None:
+    newest = find_newest(root)
+    if newest is not None and newest != named:
+        rank_zero_warn(
+            f"ckpt_path={named!r} overrides resume=True, also after a requeue: leave it "
+            f"out to continue from the newest checkpoint, {newest!r}, or pass resume=False"
+        )
 
-    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
-        allowed = torch.serialization.get_safe_globals()  # the context would remove these too
-        with torch.serialization.safe_globals([x for x in loading.PATH_TYPES if x not in allowed]):
-            return super().load_checkpoint(checkpoint_path, weights_only)
 
-    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
-        trainer, saved = self._trainer, checkpoint["state_dict"]
-        if modules.differs_by_wrappers(saved, trainer.lightning_module):
-            saved = modules.renamed(saved, trainer.lightning_module, module_metadata(saved))
-        super().load_model_state_dict({**checkpoint, "state_dict": saved}, strict)
-        if trainer.state.fn == "fit":
-            newest = find_newest(trainer.default_root_dir) if self.is_global_zero else None
-            # A branch from an older checkpoint must not delete the best model of the first run.
-            branches = self.broadcast(newest != str(trainer.ckpt_path))
-            restart.prepare_callbacks(trainer, checkpoint, [] if branches else self._default_savers)
-
-    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        entry = dict(checkpoint.get(KEY, {}))
-        method_state = entry.pop("method", None)
-        if self._resumes:
-            self._resume(entry)
-        super().load_optimizer_state_dict(checkpoint)
-        if method_state is not None and self.method is not None:
-            state = self.method._strategy.state
-            stays_divided = self.keep_divided or state.stays_divided
-            with state.keeping_pieces() if stays_divided else nullcontext():
-                self.method.load_state_dict(method_state)
-        elif method_state is not None:
-            rank_zero_only(LOG.info)(
-                "dropping the checkpoint's method state: this run has no compressor or synchronizer"
-            )
-
-    def _resume(self, entry: dict[str, Any]) -> None:
-        trainer, stopped_by = self._trainer, entry.get("stopped_by")
-        if stopped_by and stopped_by.items() <= self._limits.items():
-            trainer.should_stop = self._stop_is_final = True
-        self._position = LoopPosition(trainer, entry)
-        self._resumes = False
-        self._loaded = entry
-        if trainer.train_dataloader is not None or self._position.finished:
-            reload_train_loader(trainer)
-        if self._position.finished:
-            self._check_experiment(finished=True)
-            note_result(trainer.default_root_dir, self.is_global_zero)
-            self._restore_generators()
-            self._restore_metrics()
-            rank_zero_info(
-                f"mpitrain: nothing to train: the run ended at step {trainer.global_step}; to "
-                "continue it, raise max_epochs, max_steps or the limit that stopped it"
-            )
-        else:
-            for name, tensor in self._weights().items():
-                tensor.copy_(entry.get("trained", {}).get(name, tensor))
-
-    def _check_experiment(self, finished: bool = False) -> None:
-        restart.add_loaders(self._settings, self._trainer, self._accumulation)
-        if self._position is not None:
-            saved = self._loaded.get("experiment")
-            restart.judge(self._trainer, self._settings, saved, finished, self._newest)
-
-    def process_dataloader(self, dataloader: object) -> object:
-        """Protect the workers, skip a resumed run's batches, and set an `mt.Sampler`'s epoch."""
-        protect_if_loader(dataloader)
-        stateful = hasattr(dataloader, "state_dict") and hasattr(dataloader, "load_state_dict")
-        trainer, resumed = self._trainer, self._batches_done() > 0
-        if not (trainer.training and (resumed or has_our_sampler(dataloader))):
-            return dataloader
-        if stateful:  # Lightning loads its position, but sets the epoch after it has begun to load
-            set_epoch(dataloader, trainer.current_epoch)
-            return dataloader
-        warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
-        return PositionedLoader(dataloader, lambda: trainer.current_epoch, self._batches_done)
-
-    def _batches_done(self) -> int:
-        return self._position.batches_done() if self._position else 0
-
-    def _restore_metrics(self) -> None:
-        for name, value in self._loaded.get("metrics", {}).items():
-            self._trainer.callback_metrics[name] = value.to(self.root_device)
-
-    def _restore_generators(self) -> None:
-        generators = self._loaded.get("generators")
-        if generators and self.global_rank < len(generators):
-            rng.restore(generators[self.global_rank] or {})
-        elif generators:
-            rng.seed_new_rank(self.global_rank, generators[0] or {})
+def _trigger_auto_requeue(cluster: Any) -> None:
+    """Send the signal on which Lightning requeues a Slurm job, if it is set up to do so."""
+    if config.environment().run_dir:  # a batch script of ours requeues the job
+        return
+    if not isinstance(cluster, SLURMEnvironment) or not cluster.auto_requeue:
+        return
+    requeue_signal = cluster.requeue_signal
+    if requeue_signal is not None and callable(signal.getsignal(requeue_signal)):
+        signal.raise_signal(requeue_signal)  # Lightning's handler runs here, at a safe point
 
 
 class _BeforeCallbacks(Callback):
