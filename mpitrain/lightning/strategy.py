@@ -316,8 +316,7 @@ class MPITrainStrategy(DDPStrategy):
     def _choose_checkpoint(self, trainer: Any, path: Any, weights_only: bool | None) -> Any:
         """Return the `ckpt_path` for a `fit` that was called with `path`. Collective.
 
-        With `resume=True`, "last" and no path mean the newest checkpoint, and any other path
-        stands. Without it, only "last" is resolved. Trial runs keep what they were given.
+        Without `resume=True`, only "last" is resolved. Trial runs keep what they were given.
         """
         self._has_chosen = True
         self._checks_saves = weights_only is not False
@@ -327,8 +326,12 @@ class MPITrainStrategy(DDPStrategy):
             return path
         super().setup_environment()  # for the broadcasts: rank 0 alone searches
         self._records_end = True
-        if not self.resume:
-            return self._find_last(trainer, weights_only)
+        if self.resume:
+            return self._choose_newest(trainer, path)
+        return self._choose_last(trainer, weights_only)
+
+    def _choose_newest(self, trainer: Any, path: Any) -> Any:
+        """Return the newest checkpoint, if there is one and the program has named no other."""
         named = path or internals.assigned_path(trainer)
         if named and path != "last":
             if self.is_global_zero:
@@ -337,7 +340,7 @@ class MPITrainStrategy(DDPStrategy):
         self._newest = self.broadcast(last_checkpoint(trainer) if self.is_global_zero else None)
         return path if self._newest is None else self._newest
 
-    def _find_last(self, trainer: Any, weights_only: bool | None) -> Any:
+    def _choose_last(self, trainer: Any, weights_only: bool | None) -> Any:
         found = loading.find_last(trainer, weights_only, STOPPED) if self.is_global_zero else None
         return self.broadcast(found)
 
