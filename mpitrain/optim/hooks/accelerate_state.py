@@ -22,6 +22,7 @@ from mpitrain.utils.optimizer_list import members_of, parameters_of
 from mpitrain.utils.private_names import needs
 
 LOG = get_logger(__name__)
+SHARD_FILE = "mpitrain_{number}_shard_{shard}_of_{shard_count}.pt"
 _counts: WeakKeyDictionary[Accelerator, int] = WeakKeyDictionary()  # of sharded methods
 _hooked: WeakSet[Accelerator] = WeakSet()  # their hooks keep a CustomObjects alive
 
@@ -64,8 +65,8 @@ class _ShardFile:
         self._state = state
         self._accelerator = accelerator
         shard, shard_count = state._place
-        self._prefix = f"mpitrain_{number}_shard_"
-        self._name = f"{self._prefix}{shard}_of_{shard_count}.pt"
+        self._name = SHARD_FILE.format(number=number, shard=shard, shard_count=shard_count)
+        self._any_shard = f"mpitrain_{number}_shard_*"
 
     def save(self, models: list[torch.nn.Module], weights: object, folder: str) -> None:
         state = self._state
@@ -77,7 +78,7 @@ class _ShardFile:
         self._accelerator.wait_for_everyone()
 
     def load(self, models: object, folder: str) -> None:
-        if not any(Path(folder).glob(f"{self._prefix}*")):
+        if not any(Path(folder).glob(self._any_shard)):
             _start_empty(self._state, folder)
             return
         path = Path(folder, self._name)
