@@ -1,5 +1,6 @@
 """`traffic` against the kernel's count of the bytes that the ranks write to gloo's sockets."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,12 @@ from mpitrain.gradients.bucket_assignment import prices
 
 IO = Path("/proc/self/io")
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.skipif(not IO.exists(), reason="no /proc")]
+
+
+@pytest.fixture(autouse=True)
+def no_bytecode(monkeypatch):
+    """The kernel also counts the .pyc file that the first import of a module writes."""
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
 
 
 @pytest.fixture(scope="module")
