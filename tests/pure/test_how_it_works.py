@@ -46,7 +46,16 @@ def test_what_is_not_finite_reaches_all_ranks(int16):
 
 
 def test_the_files_that_the_page_names_are_there():
-    names = re.findall(r"(?:^ {6}|`)(?!mpitrain/)([a-z]+/[\w/.]*)", PAGE.read_text(), re.MULTILINE)
+    names = re.findall(r"(?:  |`)(?!mpitrain/)([a-z]+/[\w/.]*)", PAGE.read_text())
     assert len(names) > 15
     for name in names:
         assert (Path(mt.__file__).parent / name).exists(), name
+
+
+def test_the_functions_that_the_page_names_are_in_their_files():
+    places = re.findall(r"`([\w.]+)` in `([a-z]+/[\w/.]+)`", PAGE.read_text())
+    assert len(places) > 5
+    for function, name in places:
+        source = (Path(mt.__file__).parent / name).read_text()
+        for part in function.split("."):
+            assert re.search(rf"(class|def) {part}\b", source), (function, name)
