@@ -486,14 +486,14 @@ class ResidualBuffer:
     def restore(self, states: dict[int, ParamState]) -> None:
         """Replace committed values by the result of `before_commit`."""
         views = self._views() if states else {}
-        if self.in_place and any(earlier.residual is not None for earlier in states.values()):
+        if self.in_place and any(residual is not None for residual, _, _ in states.values()):
             self._count_reset()
-        for index, earlier in states.items():
-            if earlier.residual is not None:
-                views[index].copy_(earlier.residual)
-            if earlier.loaded is not None:
-                self._loaded[index] = earlier.loaded
-        self.state.restore({index: earlier.state for index, earlier in states.items()})
+        for index, (residual, _, loaded) in states.items():
+            if residual is not None:
+                views[index].copy_(residual)
+            if loaded is not None:
+                self._loaded[index] = loaded
+        self.state.restore({index: state for index, (_, state, _) in states.items()})
 
     def _count_reset(self) -> None:
         if self.steps > self._reset_step + RARE_RESET_STEPS:

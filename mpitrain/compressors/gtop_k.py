@@ -84,8 +84,7 @@ def _merge_all(
     for bit in range(rounds):
         peer = rank ^ (1 << bit) if rank < core else rank
         top = yield from _merge(top, peer, rank)
-        is_kept, _ = _find(paired.indices, top.indices)
-        survived &= is_kept
+        survived &= _find(paired.indices, top.indices)[0]  # names would outlive the next swap
 
     if size > core:
         result = [top.values, top.indices.view(torch.float32), survived.float()]

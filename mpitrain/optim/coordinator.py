@@ -11,6 +11,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils.hooks import unserializable_hook
 
 from mpitrain import compressors, trace
+from mpitrain._compat import renamed_members
 from mpitrain.comm import replicas
 from mpitrain.comm.announcing import FirstStep
 from mpitrain.compressors.stats import Meter
@@ -50,6 +51,7 @@ from mpitrain.utils.torch_compat import disable_dynamo, never_compile
 Closure = Callable[[], Any]  # as for a torch optimizer's `step`
 
 
+@renamed_members("compare=compare_with_other_ranks")
 class ModelTensors:
     """The tensors of a model and its optimizer at one moment."""
 

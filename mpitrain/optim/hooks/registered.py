@@ -231,9 +231,9 @@ class RegisteredMethod:
         """Prepare the method for the update of one optimizer."""
         strategy = self._strategy
         self._prepare_update(args, kwargs)
-        is_first = self._optimizer_steps.begin()
-        if is_first and not strategy.rounds.local:
+        if not (self._optimizer_steps.any_has_begun() or strategy.rounds.local):
             strategy.drift.expect_message(self._optimizer)
+        self._optimizer_steps.begin()
         with self._untoggled():
             strategy.rounds.begin()
 
@@ -618,11 +618,12 @@ class _OptimizerSteps:
         self._unmatched: Counter[int] = Counter()  # by id, until all have stepped; a save keeps it
         self._frozen: dict[int, bool] = {}  # by parameter id, in the last step of its own optimizer
 
-    def begin(self) -> bool:
-        """Note that a `step()` begins, and return whether it is the first of the training step."""
-        is_first = not (self._in_step or self.stepped)
+    def any_has_begun(self) -> bool:
+        """Return whether a `step()` has begun in this training step."""
+        return self._in_step or bool(self.stepped)
+
+    def begin(self) -> None:
         self._in_step = True
-        return is_first
 
     def end(self, optimizer: Optimizer) -> bool:
         """Note that a `step()` has ended, and return whether it counts."""

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary, WeakMethod
 import torch
 
 from mpitrain import compressors
+from mpitrain._compat import renamed_members
 from mpitrain.comm import threaded
 from mpitrain.comm.metered import MeteredComm, metered, metered_channel, reduces_by_node
 from mpitrain.compressors import Compressor, ResidualBuffer
@@ -65,6 +66,7 @@ from mpitrain.utils.torch_compat import never_compile
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
 
 
+@renamed_members("step=synchronize_if_due")
 class Strategy:
     """What the ranks send and when. The constructor is collective.
 

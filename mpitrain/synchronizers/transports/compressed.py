@@ -392,9 +392,9 @@ def _widen(
 
 def _add_unsent(values: torch.Tensor, state: BucketState) -> None:
     """Add the residuals that lie outside this rank's shard, as after a resume. Usually none do."""
-    for where, residual in state.unsent:
-        on_device = residual.to(values.device, non_blocking=True)
-        values[where].add_(on_device, alpha=state.context.scale)
+    scale = state.context.scale
+    for where, residual in state.unsent:  # one copy on the device at a time
+        values[where].add_(residual.to(values.device, non_blocking=True), alpha=scale)
 
 
 def _slots(part: Part) -> Iterator[tuple[Slot, int, int]]:
