@@ -106,8 +106,9 @@ def _connect(original: Any, url: str, **options: Any) -> Iterator[_Connection]:
 
     The first of these that applies connects the ranks:
 
+        the caller is not `init_process_group`         `original`, torch's handler
         our backend is named                           `_connect_over_mpi`
-        `_may_take_over` is false                      `original`, torch's handler
+        `_may_take_over` is false                      `original`
         no backend is named, and ours suits            `_connect_over_mpi`
         torch lacks an address that all ranks reach    `_connect_over_tcp`
         otherwise                                      `original`, on the loopback if that suffices

@@ -2,7 +2,7 @@
 
 A name selects the defaults, `compressor="top_k"`, and an object sets options, `TopK(0.05)`.
 
-The files form layers. None imports from a row above its own, and there is no import cycle.
+The files form layers. None imports from a layer above its own, and there is no import cycle.
 
     buckets       selection         which parameter gets which compressor
                   error_feedback    the residuals, and other state between steps

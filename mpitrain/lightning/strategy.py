@@ -9,14 +9,14 @@ Lightning performs a resume itself, and calls the strategy on the way. In this o
     load_checkpoint             reads the file
     load_model_state_dict       loads the weights, and prepares the callbacks for their states
     setup                       registers the method, and describes this start's settings
-    load_optimizer_state_dict   `_resume` restores an early stop and the position in the loop;
-                                then the states of the optimizers and the method are loaded
+    load_optimizer_state_dict   restores an early stop and the position in the loop, and then the
+                                states of the optimizers and the method
     process_dataloader          skips the batches that are done
     on_train_start              compares the settings, which include the loaders, restores the
                                 generators and metrics, and does what was due after the save
     on_train_batch_start        forgets the checkpoint
 
-A run that has ended never reaches `on_train_start`, so `_resume` compares its settings.
+A run that has ended never reaches `on_train_start`, so `_restore_loop` compares its settings.
 `position` knows Lightning's loop, `restart` the settings and callbacks, and `history` the files.
 """
 
@@ -370,12 +370,12 @@ class MPITrainStrategy(DDPStrategy):
         entry = dict(checkpoint.get(KEY, {}))
         method_state = entry.pop("method", None)
         if self._resumes:
-            self._resume(entry)
+            self._restore_loop(entry)
         super().load_optimizer_state_dict(checkpoint)
         if method_state is not None:
             self._load_method_state(method_state)
 
-    def _resume(self, entry: dict[str, Any]) -> None:
+    def _restore_loop(self, entry: dict[str, Any]) -> None:
         """Return to the place of the save. Lightning has just loaded the counters of its loop."""
         self._restore_stop(entry)
         position = self._restore_position(entry)

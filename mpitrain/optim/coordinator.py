@@ -53,7 +53,7 @@ Closure = Callable[[], Any]  # as for a torch optimizer's `step`
 
 @renamed_members("compare=compare_with_other_ranks")
 class ModelTensors:
-    """The tensors of a model and its optimizer at one moment."""
+    """The tensors of this rank's replica, a model and its optimizer, at one moment."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
         self.optimizer = optimizer
@@ -69,7 +69,7 @@ class ModelTensors:
 
     def check(self, options: Options, size: int) -> None:
         """Raise UsageError if these tensors cannot be trained with `options` on `size` ranks."""
-        check_combination(options, self.optimizer)
+        check_combination(options, self.optimizer)  # again, because groups may have been added
         traits_of(options["synchronizer"]).check(size, options["compressor"])
         in_model = set(map(id, self.model.parameters()))
         if any(is_lazy(p) and id(p) not in in_model for p in self.params):
@@ -287,12 +287,14 @@ class Coordinator:
     def update_parameters(self, closure: Closure | None, amp: dict[str, Any]) -> Any:
         """Average the gradients unless backward has, and run the wrapped optimizer's `step`.
 
-        `amp` holds the attributes that a GradScaler sets on the optimizer.
+        That is `apply`: `Whole.step` in `updates`, or its deferred or sharded form. The strategy
+        wraps it in local steps. `amp` holds the attributes that a GradScaler sets on the optimizer.
         """
-        return self.strategy.update(self.update.step, closure, amp)
+        apply = self.update.step
+        return self.strategy.update(apply, closure, amp)
 
-    def end_step(self) -> None:
-        """Mark the gradients as used up, and run the checks that need no message."""
+    def mark_gradients_used(self) -> None:
+        """End the step for the parts that follow gradients. Their checks need no message."""
         self.same_batches.step()
         self.gradients.changed()
         self.changes.note()

@@ -223,14 +223,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
             closure = parts.begin_step(closure)
             result = parts.update_parameters(closure, amp=vars(self))
             self._end_round_if_due(parts)
-            parts.end_step()
+            parts.mark_gradients_used()
         self._record_step(parts)
         self._parameter_check.compare_if_due(parts, every=self.check_every)
         return result
 
     def _end_round_if_due(self, parts: Coordinator) -> None:
-        """Let the synchronizer act. Without one, every step is a round."""
-        round_ended = parts.strategy.synchronize_if_due()
+        """Commit the residuals, and let the synchronizer act. Without one, a step is a round."""
+        round_ended = parts.strategy.commit_and_synchronize()
         if round_ended:
             self._end_round()
         else:
@@ -243,7 +243,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         buffers = parts.strategy.buffers
         if buffers.enabled:
             buffers.update()
-        # The control all-reduce compares the checksums, and carries requests to stop or to save.
+        # The control all-reduce carries requests to stop or to save. The next one, a round later,
+        # compares this checksum.
         checksum = parts.consistency.checksum(self.steps, rounds)
         self.comm.control.finish(parts.gradients.lane.lane, checksum)
         self._save_requests.end_round()
@@ -520,10 +521,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if closure is not None:
             closure = as_called(closure)
         has_lazy_modules = bool(parts.replica.lazy)
-        follow_groups = parts.consistency.hyperparameters.follow_groups
-        if not has_lazy_modules and follow_groups():
+        has_new_parameters = not parts.consistency.hyperparameters.follow_groups()
+        if not (has_lazy_modules or has_new_parameters):
             return closure
-        if self.comm.size > 1 and not follow_groups():
+        if has_new_parameters and self.comm.size > 1:
             raise UsageError(
                 "parameters were added to the wrapped optimizer, so their gradients were not "
                 "averaged: call add_param_group() on the DistributedOptimizer, on all ranks"
@@ -560,8 +561,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Close the earlier wrappers that `_find_conflicts` names. Collective.
 
         `close` needs all ranks, but an abandoned wrapper may have been collected on some only.
-        Then the rest release it without communicating, as they do with a wrapper of another
-        communicator, unless that would lose per-rank state.
+        Then the rest release it without communicating. A wrapper of another communicator is
+        released likewise, but refused if it has per-rank state.
         """
         comm = self.comm
         owners = self._find_conflicts(replica, has_hooks=comm.size > 1)

@@ -64,8 +64,8 @@ class Callback(TrainerCallback):
     """The last callback, which sees the saves and evaluations that the others request."""
 
     def __init__(self, trainer: Trainer, compressor: Any, synchronizer: Any) -> None:
-        self.method = compressor, synchronizer
-        self.hook: RegisteredMethod | None = None
+        self.method = compressor, synchronizer  # the options
+        self.hook: RegisteredMethod | None = None  # their state, once they are registered
         self._trainer = trainer
         self._start = Start({})
         self._model: torch.nn.Module | None = None  # the DDP or FSDP2 model

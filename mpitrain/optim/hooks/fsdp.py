@@ -84,7 +84,7 @@ class FSDPState(RegisteredMethod):
         self._shards = _plain_shards(self._dtensors)
         self._create_shard_strategy(_comm_of_replicas(group))
 
-        # Connect it to the training loop.
+        # Connect it to the training loop. The reducer replaces FSDP2's all-reduce between replicas.
         self._reducer = ShardReducer(
             units=units,
             roots=_outermost_modules(self._model),

@@ -9,7 +9,7 @@ a step has happened. A training step calls these methods of `RegisteredMethod`:
                 _after_step        once every optimizer of the model has stepped, call
                   _end_step        commit the residuals, and end the round if it is due
 
-A compressor that was registered without a single optimizer has no step hooks of its own. Then
+A compressor that was registered with no optimizer, or with a list of them, has no step hooks. Then
 `_end_backward` calls `_end_step`, and `DiscardedGradients` rolls back what no optimizer has used.
 """
 
@@ -258,8 +258,8 @@ class RegisteredMethod:
         self._clear_step()
         if self._owns_buffers and not strategy.rounds.local:
             strategy.buffers.synchronize()
-        strategy.update(lambda closure: None, closure=None, amp={})  # the optimizer has stepped
-        round_ended = strategy.synchronize_if_due()
+        strategy.note_update()
+        round_ended = strategy.commit_and_synchronize()
         if round_ended:
             self._compare_replicas()
         if trace.on:
@@ -659,6 +659,7 @@ class _MissingScalerCheck:
     A check makes the host wait for the GPU. So in local steps, only the first EARLY_CHECKS backward
     passes are checked at once. Later checks are postponed, and take place only if the program skips
     the step. That is done only once, because some programs discard a backward in every step.
+    While a loaded residual waits to be carried over, each backward is checked at once.
     """
 
     def __init__(self, scaler: Any, rank: int) -> None:

@@ -1,7 +1,10 @@
 """Combines the compressor and the synchronizer of one optimizer.
 
 `DistributedOptimizer` and the methods that are registered with DDP or FSDP2 each have a `Strategy`.
-In each step they call its `before_step`, `update` and `synchronize_if_due`, in this order.
+
+    before_step               before the update; not for a compressor without step hooks
+    update                    runs the update; DDP and FSDP2 call `note_update` after torch's
+    commit_and_synchronize    makes the residuals final, and ends the round if that is due
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -66,7 +69,7 @@ from mpitrain.utils.torch_compat import never_compile
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
 
 
-@renamed_members("step=synchronize_if_due")
+@renamed_members("step=commit_and_synchronize")
 class Strategy:
     """What the ranks send and when. The constructor is collective.
 
@@ -490,23 +493,27 @@ class Strategy:
             return self.rounds.update(step, closure, amp)
         return step(closure)
 
-    def synchronize_if_due(self) -> bool:
-        """Call it after the update. Return whether a round has ended. Collective."""
+    def note_update(self) -> None:
+        """Do the work of `update` for an optimizer that has stepped already."""
+        self.update(lambda closure: None, closure=None, amp={})
+
+    def commit_and_synchronize(self) -> bool:
+        """Commit the step, and synchronize if due. Return whether a round ended. Collective."""
         self._meter.step(self._nbytes)
         self.state.averaged = False
         if not self.stateful:
             return True
         self._idle.restart(stepping=False)
-        self._commit_residuals()
+        self._commit_state()
         round_ended = self.rounds.step()
         self._watch_replicas(round_ended)
         if round_ended and self._tuner is not None:
             self._tuner.step()
         return round_ended
 
-    def _commit_residuals(self) -> None:
-        """The step was not skipped, so the residuals of its backward passes count."""
-        if self.rounds.local:  # it had none, and loaded ones are carried over
+    def _commit_state(self) -> None:
+        """The step was not skipped, so what it did to the method's state counts."""
+        if self.rounds.local:  # the synchronizer has taken what a checkpoint held for it
             self.state.release_loaded(self._params)
         elif isinstance(self.transport, CompressedTransport):
             self.transport.residuals.commit(self._discarded)

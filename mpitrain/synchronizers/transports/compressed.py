@@ -153,7 +153,7 @@ class CompressedTransport:
             wait_for_transfer(part.work)
         state = self._state(compressor, part)
         talk = partial(reduce_scatter, bounds=part.bounds)
-        steps = self._reduce(compressor, part.span, state, hierarchy=None, talk=talk)
+        steps = self._reduce(compressor, part.span, state, hierarchy=None, flat_talk=talk)
         return self._pipeline.begin(steps, part.what)
 
     def hold(self, parts: Sequence[Part]) -> None:
@@ -199,17 +199,17 @@ class CompressedTransport:
         span: torch.Tensor,
         state: BucketState,
         hierarchy: Hierarchy | None,
-        talk: Callable[..., ExchangeSteps] | None = None,
+        flat_talk: Callable[..., ExchangeSteps] | None = None,
     ) -> Steps:
         """Replace the bucket `span` by the mean of the ranks' compressed values.
 
         The compressor's `talk` encodes the values, yields the collectives that send them, and
-        decodes and averages the replies; `exchange.two_step` is the usual one. The argument `talk`
-        replaces it in a flat exchange. `ResidualBuffer.commit` later makes the new residual final.
+        decodes and averages the replies; `exchange.two_step` is the usual one. `flat_talk` replaces
+        it in a flat exchange. `ResidualBuffer.commit` later makes the new residual final.
         """
         segments = state.segments
         ctx = state.context
-        values, talk = _widen(compressor, span, hierarchy, talk)
+        values, talk = _choose_values_and_talk(compressor, span, hierarchy, flat_talk)
         if prepare := traits_of(compressor).prepare:  # such as DGC's momentum
             prepare(values, segments, ctx)
         _add_unsent(values, state)
@@ -219,7 +219,7 @@ class CompressedTransport:
             )
             yield from exchange.talk(compressor, values, exchange.residual, segments, ctx)
             exchange.keep_residual()
-        else:  # the same three steps between nodes, on this rank's shard of its node's mean
+        else:  # the same three steps, as `ErrorFeedback.run`, on a shard of each node's mean
             yield from hierarchy.exchange(
                 compressor, values, state.spans, segments, ctx, state.bounds, self._feedback
             )
@@ -370,7 +370,7 @@ def tensor_bounds(part: Part) -> list[tuple[int, int]]:
     return [(lo, hi) for _, lo, hi in _slots(part)]
 
 
-def _widen(
+def _choose_values_and_talk(
     compressor: Compressor,
     span: torch.Tensor,
     hierarchy: Hierarchy | None,
