@@ -278,7 +278,7 @@ class LoopPosition:
         return not self._missing_metrics(watchers)
 
     def _end_epoch_with_builtin_hooks(self) -> None:
-        """End the epoch for Lightning's own callbacks and, last as there, all that monitor."""
+        """End the epoch for the built-in callbacks, and then for those that monitor a metric."""
         trainer = self._trainer
         self._log_skipped_hook("on_train_epoch_end")
         trainer.fit_loop.epoch_progress.increment_processed()

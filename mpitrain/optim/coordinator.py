@@ -287,11 +287,10 @@ class Coordinator:
     def update_parameters(self, closure: Closure | None, amp: dict[str, Any]) -> Any:
         """Average the gradients unless backward has, and run the wrapped optimizer's `step`.
 
-        That is `apply`: `Whole.step` in `updates`, or its deferred or sharded form. The strategy
-        wraps it in local steps. `amp` holds the attributes that a GradScaler sets on the optimizer.
+        `Whole.step` in `updates` does both, or its deferred or sharded form. A synchronizer may
+        wrap that call. `amp` holds the attributes that a GradScaler sets on the optimizer.
         """
-        apply = self.update.step
-        return self.strategy.update(apply, closure, amp)
+        return self.strategy.update(self.update.step, closure, amp)
 
     def mark_gradients_used(self) -> None:
         """End the step for the parts that follow gradients. Their checks need no message."""

@@ -9,8 +9,9 @@ a step has happened. A training step calls these methods of `RegisteredMethod`:
                 _after_step        once every optimizer of the model has stepped, call
                   _end_step        commit the residuals, and end the round if it is due
 
-A compressor that was registered with no optimizer, or with a list of them, has no step hooks. Then
-`_end_backward` calls `_end_step`, and `DiscardedGradients` rolls back what no optimizer has used.
+A compressor that was registered with no optimizer, or with a list of them, has no step hooks of its
+own. Then `_end_backward` calls `_end_step`, and `DiscardedGradients` rolls back what no optimizer
+has used.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Combines the compressor and the synchronizer of one optimizer.
 
 `DistributedOptimizer` and the methods that are registered with DDP or FSDP2 each have a `Strategy`.
+In each step they call, in this order:
 
     before_step               before the update; not for a compressor without step hooks
     update                    runs the update; DDP and FSDP2 call `note_update` after torch's
