@@ -167,7 +167,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         joins = []
         for a, b in pairwise(ends):
             rows_between = self._row_starts[b] - self._row_starts[a + 1]
-            joins.append(hdf5_times.FileJoin(ends[a], ends[b], distance=rows_between + 1))
+            joins.append((ends[a], ends[b], rows_between + 1))
         breaks = []
         are_comparable = True
         for (a, b), fault in zip(pairwise(ends), hdf5_times.find_breaks(joins), strict=True):

@@ -15,7 +15,7 @@ it. `find_breaks` gives each join the first of these verdicts that applies:
 """
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from fractions import Fraction
 from itertools import pairwise
 from statistics import median_high, median_low
@@ -183,10 +183,14 @@ def _has_one_direction(steps: list[float]) -> bool:
     return falls != rises
 
 
-def find_breaks(joins: list[FileJoin]) -> Iterator[str]:
-    """Yield the verdict on each join: its fault, UNKNOWN, or '' if the coordinate continues."""
-    series = _summarize(joins)
-    for join in joins:
+def find_breaks(joins: Iterable[tuple[Ends, Ends, int]]) -> Iterator[str]:
+    """Yield the verdict on each join: its fault, UNKNOWN, or '' if the coordinate continues.
+
+    A join has the fields of `FileJoin`.
+    """
+    records = [FileJoin(*join) for join in joins]
+    series = _summarize(records)
+    for join in records:
         yield _judge_join(join, series)
 
 
