@@ -1,7 +1,10 @@
 """The system tests: each starts the command itself, as a user does, in processes of its own."""
 
+from contextlib import closing
+
 import pytest
 from launched import Launch
+from manual import Manual
 from plans import ROOT
 
 from mpitrain.runtime import launch
@@ -58,3 +61,10 @@ def libraries(shell, tmp_path_factory):
     paths = ":".join(filter(None, [*found, shell.get("PYTHONPATH")]))
     home = tmp_path_factory.mktemp("hf")
     return {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1", "HF_HOME": str(home)}
+
+
+@pytest.fixture(scope="module")
+def manual(shell, tmp_path_factory):
+    """A Manual, which runs the examples of this module's pages in one launch."""
+    with closing(Manual(tmp_path_factory.mktemp("manual"), shell)) as opened:
+        yield opened

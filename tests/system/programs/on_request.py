@@ -1,0 +1,82 @@
+"""Runs one program after the other in the same ranks: on_request.py FOLDER. See manual.py.
+
+Request N is the file FOLDER/N.json. Rank R answers with N.R.out, N.R.err and, last, N.R.pt.
+"""
+
+import gc
+import itertools
+import json
+import os
+import sys
+import time
+from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
+from types import ModuleType
+from unittest import mock
+
+import strict
+import torch
+import torch.distributed as dist
+
+import mpitrain as mt
+
+IDLE_SECONDS = 600  # after which the tests are taken to have died
+
+
+def wait_for(request):
+    deadline = time.monotonic() + IDLE_SECONDS
+    while not request.exists():
+        assert time.monotonic() < deadline, "no further request came"
+        time.sleep(0.02)
+    return json.loads(request.read_text())
+
+
+def flat_weights(model):
+    """Return None without a model, or for shards whose process group is destroyed."""
+    if not isinstance(model, torch.nn.Module):
+        return None
+    parameters = [p.detach() for p in model.parameters()]
+    if any(hasattr(p, "full_tensor") for p in parameters) and not dist.is_initialized():
+        return None
+    whole = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in parameters]
+    return torch.cat([tensor.flatten() for tensor in whole])
+
+
+def run(path):
+    """Run a program as `__main__`, and return the weights of its `model`."""
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    main.__file__ = path
+    try:
+        exec(compile(Path(path).read_text(), path, "exec"), vars(main))
+    except SystemExit as exit:
+        assert not exit.code, exit
+    weights = flat_weights(vars(main).get("model"))
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    mt.shutdown()
+    return weights
+
+
+def serve(folder, rank):
+    for number in itertools.count():
+        request = wait_for(folder / f"{number}.json")
+        if request is None:
+            return
+        os.chdir(request["cwd"])
+        stem = f"{folder}/{number}.{rank}"
+        with (
+            open(f"{stem}.out", "w") as output,
+            open(f"{stem}.err", "w") as errors,
+            redirect_stdout(output),
+            redirect_stderr(errors),
+            mock.patch.dict(os.environ, MASTER_PORT=str(request["port"])),
+            mock.patch.multiple(sys, argv=request["argv"], path=[request["cwd"], *sys.path]),
+            strict.quiet(),
+        ):
+            weights = run(request["argv"][0])
+            gc.collect()
+        torch.save(weights, f"{stem}.partial")
+        os.rename(f"{stem}.partial", f"{stem}.pt")
+
+
+serve(Path(sys.argv[1]), os.environ["RANK"])
