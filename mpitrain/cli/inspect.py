@@ -10,6 +10,7 @@ import importlib.util
 import json
 import os
 import sys
+from pathlib import Path
 
 from mpitrain.checkpoint.format.layout import PARTS, step_of
 from mpitrain.checkpoint.reading.crew import spare
@@ -177,8 +178,10 @@ def export(argv):
     """Write the model's tensors as a file of another format: --safetensors OUT or --torch OUT."""
     parser = _parser("export", export, "checkpoint")
     target = parser.add_mutually_exclusive_group(required=True)
-    target.add_argument("--safetensors", metavar="OUT", help="a safetensors file")
-    target.add_argument("--torch", metavar="OUT", help="a state_dict, for torch.load")
+    target.add_argument("--safetensors", metavar="OUT",
+                        help="a safetensors file; its folder is created")
+    target.add_argument("--torch", metavar="OUT",
+                        help="a state_dict, for torch.load; its folder is created")
     parser.add_argument("--tied-once", action="store_true",
                         help="write a tied weight only under its first name, for from_pretrained")
     arguments = parser.parse_args(argv)
@@ -186,21 +189,15 @@ def export(argv):
         raise UsageError("--tied-once applies only to --safetensors; leave it out")
     from mpitrain.checkpoint.reading import convert as conversion
 
-    out = arguments.safetensors or arguments.torch
-    if not os.path.isdir(os.path.dirname(out) or "."):
-        raise UsageError(f"{out!r}: there is no folder {os.path.dirname(out)!r}")
+    out = arguments.safetensors or arguments.torch or ""
+    if not os.path.basename(out):
+        raise UsageError(f"{out!r} names no file; add the file's name, as in 'exported/model.pt'")
     index = verified(arguments.checkpoint)
-    try:
+    with _folder_for(out), _complete_file(out) as partial:
         if arguments.safetensors:
-            count = conversion.to_safetensors(index, out + ".part", arguments.tied_once)
+            count = conversion.to_safetensors(index, partial, arguments.tied_once)
         else:
-            count = conversion.to_torch(index, out + ".part")
-        os.replace(out + ".part", out)
-    except OSError as error:
-        raise CheckpointError(f"{out!r} is not written: {error}") from error
-    finally:
-        with contextlib.suppress(OSError):
-            os.unlink(out + ".part")
+            count = conversion.to_torch(index, partial)
     print(f"{out}: {count} tensors of step {index.step}")
     return 0
 
@@ -260,6 +257,44 @@ def readable(nbytes):
         if nbytes < 1024 or unit == "GiB":
             return f"{nbytes:.0f} {unit}" if unit == "B" else f"{nbytes:.1f} {unit}"
         nbytes /= 1024
+
+
+@contextlib.contextmanager
+def _folder_for(out):
+    """Create the missing folders above the file `out`, and remove them again on a failure."""
+    folder = Path(out).parent
+    with contextlib.ExitStack() as undo:
+        try:
+            for path in [*reversed(folder.parents), folder]:
+                if not path.exists():
+                    path.mkdir(exist_ok=True)
+                    undo.callback(_remove_if_empty, path)
+                elif not path.is_dir():
+                    raise UsageError(f"{out!r} is not written: {str(path)!r} is not a folder")
+        except OSError as error:
+            raise UsageError(f"{out!r} is not written: the folder {str(path)!r} cannot be "
+                             f"created: {error.strerror.lower()}") from None
+        yield
+        undo.pop_all()
+
+
+def _remove_if_empty(folder):
+    with contextlib.suppress(OSError):
+        folder.rmdir()
+
+
+@contextlib.contextmanager
+def _complete_file(out):
+    """Yield a temporary path, which is renamed to `out` if the block succeeds."""
+    partial = out + ".part"
+    try:
+        yield partial
+        os.replace(partial, out)
+    except OSError as error:
+        raise CheckpointError(f"{out!r} is not written: {error}") from error
+    finally:
+        with contextlib.suppress(OSError):
+            os.unlink(partial)
 
 
 def _each(path):

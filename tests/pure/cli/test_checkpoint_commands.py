@@ -206,7 +206,7 @@ def test_a_rank_that_was_not_there_gets_the_same_generators_by_either_way(run, t
     [
         (["show", "/nowhere"], "there is no '/nowhere'"),
         (["shwo"], "unknown command 'ckpt shwo'; did you mean 'show'"),
-        (["export", "{empty}", "--torch", "/no/such/m.pt"], "there is no folder '/no/such'"),
+        (["export", "{empty}", "--torch", "{empty}/new/"], "new/' names no file"),
         (["show", "{empty}"], "holds no checkpoint"),
         (["pin", "{empty}", "3"], "no checkpoint of st"),
     ],
@@ -239,9 +239,36 @@ def test_an_export_is_whole_or_not_there(run, tmp_path, capsys, monkeypatch):
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(torch, "save", broken)
-    code, printed = called(capsys, "export", run, "--torch", tmp_path / "m.pt")
+    code, printed = called(capsys, "export", run, "--torch", tmp_path / "a/b/m.pt")
     assert code == 1 and "No space left" in printed.err
-    assert not (tmp_path / "m.pt").exists()
+    assert os.listdir(tmp_path) == ["run"]
+
+
+@pytest.mark.parametrize("option, load", [("--torch", torch.load), ("--safetensors", load_file)])
+def test_an_export_creates_its_folders(run, tmp_path, capsys, monkeypatch, option, load):
+    monkeypatch.chdir(tmp_path)
+    assert called(capsys, "export", run, option, "a/b/model")[0] == 0
+    expected = parts(seed=3)["model"].state_dict()
+    torch.testing.assert_close(dict(load("a/b/model")), dict(expected), rtol=0, atol=0)
+    assert os.listdir("a/b") == ["model"]
+
+
+@pytest.mark.parametrize("option", ["--torch", "--safetensors"])
+@pytest.mark.parametrize(
+    "out, words",
+    [
+        ("file/a/model", "file' is not a folder"),
+        (f"empty/a/{'x' * 300}/model", "x' cannot be created: file name too long"),
+    ],
+    ids=["below a file", "too long"],
+)
+def test_an_impossible_folder_is_named_and_nothing_is_left(run, tmp_path, option, out, words):
+    (tmp_path / "file").touch()
+    (tmp_path / "empty").mkdir()
+    before = set(tmp_path.rglob("*"))
+    with pytest.raises(UsageError, match=words):
+        inspect.main(["export", run, option, str(tmp_path / out)])
+    assert set(tmp_path.rglob("*")) == before
 
 
 def test_every_command_explains_itself(capsys):
