@@ -17,6 +17,6 @@ def test_the_doctors_job_trains_on_two_nodes(slurm, tmp_path):
 
     log = job.text()
     assert [x for x in CHECKS if f"PASS  {x} " not in log] == ["triton", "device memory"], log
-    assert re.search(r"PASS +init +2 rank\(s\) on 2 node", log)
+    assert re.search(r"PASS +init +2 ranks on 2 nodes", log)
     assert re.search(r"PASS +transport +TCP", log)
     assert not list(job.out.glob("*mpitrain-doctor*"))

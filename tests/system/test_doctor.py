@@ -27,6 +27,7 @@ def test_a_directory_that_cannot_be_written_fails(environ):
     told = mpitrain(*DOCTOR, "--directory", "/proc", environ=environ)
     assert told.returncode == 1
     assert "FAIL  directory" in told.stdout and "--directory" in told.stdout
+    assert told.stdout.count(" checks: ") == 1 and "\nfailed: directory" in told.stdout
 
 
 @pytest.mark.long

@@ -57,3 +57,5 @@ def test_outside_ranks_it_starts_them(environ):
 
     assert re.search(r"PASS +world +1 rank on", done.stdout)
     assert done.stdout.count("'directory' has failed") == len(CHECKS)
+    checks = len(re.findall("^(PASS|WARN|FAIL|SKIP) ", done.stdout, re.MULTILINE))
+    assert done.stdout.split("\n\n")[-1].startswith(f"{checks} checks: ")

@@ -88,7 +88,7 @@ def check_code(ranks):
     odd = _odd({r.rank: r.code for r in ranks})
     return ("FAIL", f"mpitrain's own sources differ: {odd}", "install mpitrain once, where all "
             "nodes see it, or again on the nodes that have an older copy") if odd else (
-        "PASS", ranks[0].code, "")
+        "PASS", f"all ranks have the same sources of mpitrain ({ranks[0].code})", "")
 
 
 def check_mpi(ranks):
@@ -98,10 +98,13 @@ def check_mpi(ranks):
 
 
 def check_clock(ranks):
+    if len(_by_host(ranks)) == 1:
+        return "SKIP", "one node", ""
     worst = max(ranks, key=lambda r: abs(r.clock) - r.error)
-    found = f"rank {worst.rank} on {worst.host} is {worst.clock:+.4f} s from rank 0"
     if abs(worst.clock) - worst.error < CLOCK_WARN:
-        return "PASS", found, ""
+        bound = max(abs(r.clock) + r.error for r in ranks)
+        return "PASS", f"all clocks are within {1e3 * bound:.2f} ms of rank 0's", ""
+    found = f"rank {worst.rank} on {worst.host} is {worst.clock:+.4f} s from rank 0"
     return ("WARN", found, "run chrony or ntp on that node; until then logs of different nodes "
             "cannot be put in order")
 
@@ -191,7 +194,7 @@ def check_ports(ranks):
                 return ("WARN", f"{name} runs at {_gigabits(speed)} on {r.host}, elsewhere at "
                         f"{_gigabits(fastest[name])}", "exclude that node, and report it")
     told = ", ".join(f"{name} {_gigabits(speed)}" for name, speed in sorted(fastest.items())[:4])
-    return "PASS", told or "no port reports its speed", ""
+    return ("PASS", told, "") if told else ("SKIP", "no network port reports its speed", "")
 
 
 def check_links(ranks):
@@ -199,7 +202,7 @@ def check_links(ranks):
     measured = [r for r in ranks if r.link]
     worst = min(measured, key=lambda r: r.link, default=None)
     if worst is None:
-        return "PASS", "one node", ""
+        return "SKIP", "one node", ""
     found = f"{worst.host} to {worst.peer}: {_gigabits(worst.link)}"
     for r in measured:
         name = max(r.ports, key=r.ports.get, default=None)
@@ -216,7 +219,7 @@ def check_links(ranks):
 def check_transport(ranks):
     senders = [r for r in ranks if r.traffic]
     if not senders:
-        return "PASS", "one node", ""
+        return "SKIP", "one node", ""
     wrong = [r for r in senders if r.rdma_ports and "TCP" in r.traffic.transport]
     r = (wrong or senders)[0]
     nbytes, rdma_bytes, segments = r.traffic
@@ -232,7 +235,8 @@ def check_locked_memory(ranks):
     for r in ranks:
         if r.memlock:
             return "WARN", f"rank {r.rank} on {r.host}: {r.memlock}", rdma.MEMLOCK_REMEDY
-    return "PASS", "enough, or no RDMA port is active", ""
+    has_rdma = any(r.rdma_ports for r in ranks)
+    return "PASS", "enough for RDMA" if has_rdma else "no RDMA port needs it", ""
 
 
 CHECKS = {

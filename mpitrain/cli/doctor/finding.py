@@ -1,6 +1,9 @@
-"""Finding: what a check has found, here and in `main`."""
+"""What a check has found, and the summary of all checks."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
+
+COUNTED_AS = {"PASS": "passed", "WARN": "warned", "FAIL": "failed", "SKIP": "skipped"}
 
 
 class Finding(NamedTuple):
@@ -10,3 +13,20 @@ class Finding(NamedTuple):
     verdict: str  # PASS, WARN, FAIL, SKIP
     found: str
     remedy: str = ""
+
+
+def count_verdicts(findings: Sequence[Finding]) -> dict[str, int]:
+    """Return how many checks have passed, warned, failed and been skipped."""
+    verdicts = [finding.verdict for finding in findings]
+    return {word: verdicts.count(verdict) for verdict, word in COUNTED_AS.items()}
+
+
+def summarize(findings: Sequence[Finding]) -> list[str]:
+    """Return the last lines of a report: the counts, and the checks that need attention."""
+    counts = ", ".join(f"{count} {word}" for word, count in count_verdicts(findings).items())
+    lines = [f"{len(findings)} checks: {counts}"]
+    for verdict in "FAIL", "WARN":
+        # Names such as "ddp, int8" have commas.
+        if names := "; ".join(x.check for x in findings if x.verdict == verdict):
+            lines.append(f"{COUNTED_AS[verdict]}: {names}")
+    return lines

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field
 
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.doctor import installation, libraries, pointers
-from mpitrain.cli.doctor.finding import Finding
+from mpitrain.cli.doctor.finding import Finding, count_verdicts, summarize
 from mpitrain.cli.launcher.ranks import in_ranks
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
@@ -82,6 +82,7 @@ class Facts:
     h5py: str = ""
     h5py_error: str = ""
     memlock: str = ""         # why the limit on locked memory is too low
+    has_rdma: bool = False    # whether an RDMA port is active
     missing: list = field(default_factory=list)   # private names, with the features that need them
     untested: list = field(default_factory=list)  # versions of torch and the frameworks
 
@@ -97,7 +98,8 @@ def gather():
         facts["pointers"] = pointers.answer(pointers.command())[1]
     facts |= installation.memory() | libraries.gather()
     facts |= {"job": job.job, "job_nodes": job.nodes, "memlock": rdma.low_memlock(),
-              "fork_hazard": rdma.fork_hazard(), "cores": launch.cores()}
+              "fork_hazard": rdma.fork_hazard(), "cores": launch.cores(),
+              "has_rdma": bool(rdma.active_ports())}
     return Facts(**facts)
 
 
@@ -258,7 +260,7 @@ def check_shared_memory(facts):
 def check_locked_memory(facts):
     if facts.memlock:
         return "WARN", facts.memlock, rdma.MEMLOCK_REMEDY
-    return "PASS", "enough, or no RDMA port is active", ""
+    return "PASS", "enough for RDMA" if facts.has_rdma else "no RDMA port needs it", ""
 
 
 def check_private_names(facts):
@@ -335,8 +337,7 @@ def check_job(arguments):
 
     def show(findings):  # at once, because the job's time may run out before the last check
         if is_first and not arguments.json:
-            tell({}, findings, False, 25 if arguments.train else 14)
-            sys.stdout.flush()
+            print_findings(findings, 25 if arguments.train else 14)
         return findings
 
     if arguments.train:
@@ -353,20 +354,33 @@ def check_job(arguments):
     if is_first and arguments.json:
         tell([asdict(rank) for rank in ranks], findings, True,
              device_transports=[asdict(result) for result in results])
+    elif is_first:
+        print_summary(findings)
     launch.finalize(failed(findings))  # without it Open MPI calls a regular end a failure
     return failed(findings)
 
 
 def tell(facts, findings, as_json, width=14, **more):
-    """Print the findings, for people or as JSON with the facts and `more`."""
+    """Print the findings and their summary, for people or as JSON with the facts and `more`."""
     if as_json:
-        print(json.dumps({"facts": facts, "findings": [f._asdict() for f in findings], **more},
-                         indent=1))
-        return
+        report = {"facts": facts, "findings": [finding._asdict() for finding in findings], **more}
+        print(json.dumps(report | {"summary": count_verdicts(findings)}, indent=1))
+    else:
+        print_findings(findings, width)
+        print_summary(findings)
+
+
+def print_findings(findings, width):
+    """Print a line for each finding, and another for its remedy."""
     for finding in findings:
         print(f"{finding.verdict:<5} {finding.check:<{width}} {finding.found}")
         if finding.remedy:
             print(f"{'':<{width + 6}} -> {finding.remedy}")
+    sys.stdout.flush()
+
+
+def print_summary(findings):
+    print("", *summarize(findings), sep="\n", flush=True)
 
 
 def failed(findings):

@@ -29,12 +29,16 @@ BENCH = f"step --model gpt_small --schedule wait_free --bucket-bytes 4M --method
 ROUNDS = 8  # of one step each, so they hold two whole rounds of RECIPE
 
 
+def _plural(count: float, noun: str) -> str:
+    return f"{count:g} {noun}" + "s" * (count != 1)
+
+
 def check_init(comm: Any) -> Result:
     import torch
 
     name = torch.cuda.get_device_name() if comm.device.type == "cuda" else comm.device.type
     devices = ", ".join(sorted(set(comm.all_gather_object(name))))
-    where = f"{comm.size} rank(s) on {comm.node_count} node(s) with {devices}"
+    where = f"{_plural(comm.size, 'rank')} on {_plural(comm.node_count, 'node')} with {devices}"
     return "PASS", f"{where}; the own loop uses {comm.device_backend}"
 
 
@@ -47,7 +51,8 @@ def check_process_group(comm: Any) -> Result:
         dist.init_process_group(dist.get_default_backend_for_device(comm.device))
     dist.all_reduce(total := torch.ones(1, device=comm.device))
     verdict = "PASS" if total.item() == comm.size else "FAIL"
-    return verdict, f"an all-reduce over {dist.get_backend()} counts {total.item():g} rank(s)"
+    counted = _plural(total.item(), "rank")
+    return verdict, f"an all-reduce over {dist.get_backend()} counts {counted}"
 
 
 def check_step_time(comm: Any) -> Result:

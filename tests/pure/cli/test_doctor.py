@@ -146,3 +146,18 @@ def test_the_probe_understands_the_standard_abi(monkeypatch, capsys):
         exec(doctor.PROBE, {})
     told = json.loads(capsys.readouterr().out.removeprefix("FACTS"))
     assert (told["level"], told["libraries"]) == (3, ["/my mpi/libmpi_abi.so.1"])
+
+
+def test_the_report_ends_with_the_counts_and_the_checks_that_need_attention(monkeypatch, capsys):
+    facts = dataclasses.replace(SOUND, torch="2.7.1", level=1, h5py_error="it is not installed")
+    monkeypatch.setattr(doctor, "gather", lambda: facts)
+
+    assert doctor.main([]) == 1
+    assert capsys.readouterr().out.splitlines()[-3:] == [
+        "16 checks: 13 passed, 2 warned, 1 failed, 0 skipped",
+        "failed: torch",
+        "warned: thread level; h5py",
+    ]
+    doctor.main(["--json"])
+    summary = json.loads(capsys.readouterr().out)["summary"]
+    assert summary == {"passed": 13, "warned": 2, "failed": 1, "skipped": 0}

@@ -36,6 +36,7 @@ def sound(size=4):
             ports={"mlx5_0:1": 100 * links.GIGABIT, "eth0": links.GIGABIT},
             peer=f"node{1 - rank // 2}",
             link=0.0 if rank % 2 else 11e9,
+            traffic=None if rank % 2 else rdma.NodeTraffic(1 << 20, None, 1000),
         )
         for rank in range(size)
     ]
@@ -310,3 +311,14 @@ def test_granted_gpus_whose_driver_fails_on_all_nodes_are_reported(monkeypatch):
     monkeypatch.setattr("torch.cuda.get_device_properties", fail)
     verdict, found, _ = checks.check_gpus([facts.Facts(**facts.torch_facts())])
     assert verdict == "FAIL" and "node1, although Slurm has granted" in found
+
+
+def test_a_check_that_has_nothing_to_measure_is_skipped():
+    one_node = with_all(ports={}, link=0.0, traffic=None)[:2]
+    skipped = [x.check for x in checks.examine(one_node) if x.verdict == "SKIP"]
+    assert skipped == ["clock", "ports", "links", "transport"]
+
+
+def test_clocks_that_agree_are_described_by_their_largest_distance():
+    found = verdicts(with_rank_3(clock=-0.002, error=0.001))["clock"].found
+    assert found == "all clocks are within 3.00 ms of rank 0's"
