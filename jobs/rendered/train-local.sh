@@ -78,7 +78,8 @@ while true; do
             set_outcome stop "$sigterm; $why"
         fi
     fi
-    echo "$(date +%FT%T) outcome: $outcome: $why"
+    result=$outcome${why:+: $why}
+    echo "$(date +%FT%T) outcome: ${result/#stop: asked to stop/stopped on request}"
 
     case $outcome in
         done) exit 0 ;;

@@ -254,7 +254,8 @@ if [[ $outcome == requeue || $outcome == lost ]]; then
         set_outcome stop "$sigterm; $why"
     fi
 fi
-echo "$(date +%FT%T) outcome: $outcome: $why"
+result=$outcome${why:+: $why}
+echo "$(date +%FT%T) outcome: ${result/#stop: asked to stop/stopped on request}"
 "$python" -m mpitrain jobs status "$run_dir" || true
 case $outcome in
     done) exit 0 ;;

@@ -38,7 +38,7 @@ def test_a_run_is_asked_to_save_then_to_stop_and_tells_what_became_of_it(
     assert launched.finish().code == 76
     step = json.loads(metrics.read_text().splitlines()[-1])["step"]
     told = mpitrain("jobs", "status", launched.run_dir, environ=environ, code=0).stdout
-    assert f"outcome   stop (exit code 76): asked to stop; saved after step {step}" in told
+    assert f"outcome   stopped on request (exit code 76); saved after step {step}" in told
     assert f"saved     step {step}," in told and "2 started on" in told and "2 ended" in told
     assert outcome.starts(launched.run_dir) == [0]
 

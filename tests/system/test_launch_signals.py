@@ -132,6 +132,7 @@ def test_a_program_that_finishes_after_the_warning_is_done(start_launch):
     (launched.run_dir / "go").touch()
     ended = launched.finish()
     assert ended.code == 0 and outcome.read(launched.run_dir).verdict == "done", ended
+    assert ended.errors[0].endswith("at the next step; warned by SIGUSR1")
 
 
 @pytest.mark.long

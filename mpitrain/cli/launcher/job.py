@@ -360,9 +360,10 @@ class Job:
             return
         self.signals.add(number)
         self.screen.unheard = True  # a Ctrl-C also ends the `tee` behind this, and ranks save still
-        name, how = signal.Signals(number).name, "Ctrl-C again ends it at once"
+        name = signal.Signals(number).name
+        how = f"warned by {name}" if number in WARNINGS else "Ctrl-C again ends them at once"
         if number in (signal.SIGTERM, signal.SIGHUP):
-            how = f"it is ended in {STOP_SECONDS:g} s"
+            how = f"{name} ends them in {STOP_SECONDS:g} s"
             end = (run_clock.now() + STOP_SECONDS, 128 + number, f"ended by {name}")
             self.deadline = min(self.deadline or end, end)
         request, scheduler = self.run_dir / records.STOP, launch.batch_job()[0]

@@ -11,13 +11,16 @@ from mpitrain.cli.common import shared_run
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.launcher import history, logs, why
 from mpitrain.errors import UsageError
+from mpitrain.executors.watchdog.status import fate, is_overdue
 from mpitrain.runtime import records
-from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption import lifecycle, outcome
 from mpitrain.shared_run.store import STOPPED
 from mpitrain.utils import filesystem
 
 LINES = 20  # that `tail` shows
 OF_A_RUN = ("logs", "rank.0", "batch-job", "preflight")  # the last two exist before the launch
+REQUESTS = {lifecycle.STOPPING: "; asked to stop",
+            lifecycle.WARNED: "; asked to stop for a requeue"}
 
 
 def main(argv):
@@ -74,24 +77,47 @@ def status(run, now):
     began = outcome.starts(run)
     step, seconds = outcome.read_saved(run)
     seen = records.Reader(run).look()
-    hosts = sorted({process.host for process in seen.processes.values()})
-    state = f"{left.verdict} (exit code {left.code}): {left.why}".rstrip(": ") if left else (
-        f"{outcome.state(run)}, or lost")
-    lines = [f"outcome   {state}", f"saved     step {step}, {seconds:.1f} s a save",
-             f"starts    {len(began)}" + f", from step {', '.join(map(str, began))}" * bool(began),
-             f"ranks     {len(seen.processes)} started on {', '.join(hosts) or 'no node'}, "
-             f"{len(seen.ended)} ended regularly"]
+    pages = why.pages(run)
+    state = _describe_outcome(left) if left else _describe_activity(run, seen, pages, now)
+    lines = [f"outcome   {state}"]
+    if step:
+        lines.append(f"saved     step {step}" + f", {seconds:.1f} s a save" * (seconds >= 0.05))
+    if began:
+        lines.append(f"starts    {len(began)}, from step {', '.join(map(str, began))}")
+    if hosts := sorted({process.host for process in seen.processes.values()}):
+        ended = f", {len(seen.ended)} ended regularly" if left or seen.ended else ""
+        lines.append(f"ranks     {len(seen.processes)} started on {', '.join(hosts)}{ended}")
     if restarts := history.restarted(history.read(run)):
         lines.append(f"restarts  {len(restarts)}, the last because {restarts[-1].cause}")
-    pages = why.pages(run)
-    steps = {rank: page["step"] for rank, page in pages.items() if page.get("step") is not None}
+    steps = {page["step"] for page in pages.values() if page.get("step") is not None}
     if steps and not (left and len(seen.ended) == len(seen.processes)):  # pages lag behind the end
         last = max(page["time"] for page in pages.values())
-        lines.append(f"last seen step {min(steps.values())} to {max(steps.values())}, "
-                     f"{max(0.0, now - last):.0f} s ago")
+        span = f"{min(steps)} to {max(steps)}" if len(steps) > 1 else min(steps)
+        lines.append(f"last seen step {span}, {max(0.0, now - last):.0f} s ago")
     lines += [f"failed    rank {f.rank} on {f.host}: {f.kind or 'exit'}: {f.message}"
               for f in sorted(seen.failures.values(), key=lambda f: f.time)[:3]]
     return lines
+
+
+def _describe_outcome(left):
+    code = f"(exit code {left.code})"
+    if left.verdict == outcome.STOP and left.why.startswith(lifecycle.STOPPING):
+        return f"stopped on request {code}{left.why.removeprefix(lifecycle.STOPPING)}"
+    return f"{left.verdict} {code}: {left.why}".rstrip(": ")
+
+
+def _describe_activity(run, seen, pages, now):
+    """Say whether a run without an outcome is alive, by its ranks' status pages."""
+    if any(not is_overdue(page, now) and fate(page) != "gone" for page in pages.values()):
+        activity = "running"
+    elif pages:
+        silence = max(0.0, now - max(page["time"] for page in pages.values()))
+        activity = f"none: no rank has reported for {silence:.0f} s, so the job may be lost"
+    elif seen.processes:  # they are still starting, or do not use mpitrain
+        activity = "none yet: the ranks have started, and report no status"
+    else:
+        activity = "none yet: no rank has reported its start"
+    return activity + REQUESTS.get(outcome.state(run), "")
 
 
 def _tail(options):

@@ -179,6 +179,11 @@ def test_ranks_that_were_ended_in_a_preempted_jobs_grace_time_are_run_again(
     assert left == ("requeue\npreempted; saved after step 5\n" if code == 75 else f"stop\n{why}\n")
 
 
+def test_the_log_says_that_the_job_stopped_on_request(start):
+    log = start(OUTCOME="stop", WHY="asked to stop; saved after step 5").communicate(None, PATIENCE)
+    assert "outcome: stopped on request; saved after step 5\n" in log[0]
+
+
 def test_a_run_is_not_restarted_for_ever(start, tmp_path):
     assert start(OUTCOME="requeue", SLURM_RESTART_COUNT="1000").wait(PATIENCE) == 76
     assert requeued(tmp_path) == []

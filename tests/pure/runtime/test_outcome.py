@@ -264,3 +264,17 @@ def test_the_status_of_a_finished_run_has_no_empty_reason_and_no_stale_step(tmp_
     outcome.write(tmp_path, outcome.Outcome(outcome.DONE, ""))
     lines = jobs.status(tmp_path, 1.0)
     assert lines[0].endswith("done (exit code 0)") and "932" not in "".join(lines)
+
+
+def test_the_status_calls_a_run_lost_only_when_no_rank_reports(tmp_path, monkeypatch):
+    pages = {0: {"step": 7, "time": 100.0}}
+    monkeypatch.setattr(jobs.why, "pages", lambda _: pages)
+    assert jobs.status(tmp_path, 101.0) == ["outcome   running", "last seen step 7, 1 s ago"]
+    assert "no rank has reported for 60 s, so the job may be" in jobs.status(tmp_path, 160.0)[0]
+
+    pages[0]["interval"] = 250  # a copy from one of many nodes
+    outcome.ask(tmp_path, STOP, "")
+    assert jobs.status(tmp_path, 160.0)[0] == "outcome   running; asked to stop"
+
+    pages[0]["fate"] = "gone"
+    assert "may be lost" in jobs.status(tmp_path, 101.0)[0]
