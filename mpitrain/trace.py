@@ -12,7 +12,8 @@ second and which leaves a whole, valid JSON file, closing bracket and all: it is
 comes next. So a run that dies loses a second of its trace, and nothing else.
 
 Bounded: of the first KEPT steps all are recorded, then of every ten times as many one in ten times
-fewer; at `limit` bytes it ends, and says so in the file. Off, it costs the test of `on`.
+fewer; at `limit` bytes it ends, and says so in the file. Saves are too rare for a sample, so all
+are recorded. Off, it costs the test of `on`.
 """
 
 import atexit
@@ -26,6 +27,7 @@ import time
 from collections import deque
 
 KEPT = 300          # steps recorded one by one, before the first are left out
+GOLDEN = (5 ** 0.5 - 1) / 2  # the fractions of its multiples are spread evenly, without a period
 LIMIT = 64 << 20    # bytes of a file
 WAITING = 20_000    # events in memory at most, should nobody flush
 END = b"\n]\n"      # what every flush leaves at the end, and the next one overwrites
@@ -101,16 +103,29 @@ def step(number, inferred=False):
 
 
 def kept(number):
-    """Say whether step `number` is recorded: all of the first, ever fewer later. Pure."""
+    """Say whether step `number` is recorded: all of the first, ever fewer later. Pure.
+
+    A fixed stride would always or never meet what a program does periodically, such as the end of a
+    round of local steps.
+    """
     every = 1
     while number > KEPT * every:
         every *= 10
-    return number % every == 0
+    return number * GOLDEN % 1 < 1 / every
 
 
 def span(name, **about):
-    """Return a context manager that records its block as `name` while a trace is on. Local."""
-    return _Span(name, about) if on else _nothing
+    """Return a context manager that records its block as `name` while a trace is on. Local.
+
+    `mpitrain report` shows the time in spans named "data" and "checkpoint". A "checkpoint" is
+    recorded in every step, and any other span in the traced steps.
+
+    Args:
+        name: The label in the timeline.
+        **about: Values that the timeline shows with the span.
+    """
+    is_recorded = on or (name == "checkpoint" and _file is not None)
+    return _Span(name, about) if is_recorded else _nothing
 
 
 def in_background():
@@ -196,7 +211,8 @@ class Recorder:
                      _line("M", rank, 0, "process_sort_index", args={"sort_index": rank}),
                      _line("M", rank, 0, "run", args={
                          "rank": rank, "size": size, "host": socket.gethostname(),
-                         "pid": os.getpid(), "time": time.time(), "at": now() * 1e6})])
+                         "pid": os.getpid(), "time": time.time(), "at": now() * 1e6,
+                         "all_saves": True})])
 
     def put(self, event):
         """Keep (phase, track, name, begin, end, about) until the next flush; any thread."""

@@ -13,6 +13,7 @@ Standard library only; local: nothing here communicates.
 """
 
 import contextlib
+import functools
 import json
 import math
 import os
@@ -42,7 +43,14 @@ def record(directory, step, **values):
     if launch.identity().rank == 0:
         numbers = {name: _plain(value) for name, value in values.items()}
         with Progress(0, os.path.join(directory, "metrics.jsonl"), live=False) as progress:
-            progress.record("step", step=_plain(step), **numbers)
+            progress.record("step", step=_plain(step), **numbers,
+                            first_record_time=_first_record_time())
+
+
+@functools.cache
+def _first_record_time():
+    """Return when this process first recorded, by which `mpitrain report` finds the restarts."""
+    return round(time.time(), 3)
 
 
 class Progress:

@@ -130,8 +130,15 @@ def test_memory_is_bounded_if_nobody_flushes(started):
 def test_steps_are_recorded_one_by_one_then_ever_fewer():
     kept = [step for step in range(1, 300_001) if trace.kept(step)]
     assert kept[:300] == list(range(1, 301))
-    assert kept[300:303] == [310, 320, 330]
-    assert len(kept) == 300 + 270 * 3
+    for low in 300, 3000, 30_000:
+        assert sum(low < step <= 10 * low for step in kept) == pytest.approx(270, abs=3)
+
+
+@pytest.mark.parametrize("period", [2, 4, 5, 10, 11, 16, 20, 30])
+def test_the_sample_meets_each_step_of_a_round_about_equally_often(period):
+    kept = [step % period for step in range(301, 30_001) if trace.kept(step)]
+    for position in range(period):
+        assert kept.count(position) == pytest.approx(len(kept) / period, rel=0.4)
 
 
 def test_a_step_that_is_left_out_records_nothing(started):
@@ -141,5 +148,5 @@ def test_a_step_that_is_left_out_records_nothing(started):
         trace.step(number)
     trace.stop()
     steps = [event["args"]["step"] for event in named(read(started), "step")]
-    assert steps == [*range(1, 301), 310, 320]
+    assert steps == list(filter(trace.kept, range(1, 321))) and len(steps) == 302
     assert len(named(read(started), "work")) == len(steps)

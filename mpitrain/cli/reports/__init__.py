@@ -5,6 +5,7 @@
     merge      one file for Perfetto: the command `mpitrain trace`
     picture    one step, drawn
     steps      where the time of a step went
+    step_table the report's lines on that, and on saves
     traffic    how many bytes, how fast
     restarts   the attempts of a run, and the share of its time that went into training
     repeats    the rows of metrics.jsonl that a restart has not undone

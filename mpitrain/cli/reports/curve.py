@@ -1,7 +1,8 @@
 """Draws metrics over the steps of a run: one as a text plot, or loss and step time as a picture."""
 
 import math
-from collections.abc import Mapping
+from bisect import bisect
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from statistics import fmean
 
@@ -36,18 +37,44 @@ def draw(name: str, values: Mapping[int, float]) -> list[str]:
     return lines
 
 
-def draw_picture(summary: RunSummary, traced: Mapping[int, float], path: str) -> None:
+def step_times(
+    summary: RunSummary, name: str, attempts: Sequence[float]
+) -> tuple[dict[int, float], list[int]]:
+    """Return the seconds per step between the records of `name`, and the steps before restarts.
+
+    The times at which `attempts` began serve for records that do not tell their process.
+    """
+    announced = {row["time"] for row in summary.rows if row["kind"] == "start" and "time" in row}
+    inferred = {time for time, _ in summary.select("first_record_time", name)}
+    starts = sorted(announced or inferred or attempts)
+    seconds, restarts = {}, []
+    clock = summary.select("step", "time", name)
+    for (step, time, _), (next_step, next_time, _) in pairwise(clock):
+        if bisect(starts, time) < bisect(starts, next_time):
+            restarts.append(step)
+        elif next_step > step:
+            seconds[next_step] = (next_time - time) / (next_step - step)
+    return seconds, restarts
+
+
+def draw_picture(
+    summary: RunSummary, traced: Mapping[int, float], path: str, attempts: Sequence[float] = ()
+) -> None:
     """Draw the loss and the step time into `path`. `traced`: the trace's seconds, by step."""
     losses = dict(summary.select("step", "loss"))
     # Rows with other names may count epochs, so the clock is read from rows of one name only.
-    clock = summary.select("step", "time", "loss" if losses else "step")
-    between = {b[0]: (b[1] - a[1]) / (b[0] - a[0]) for a, b in pairwise(clock) if b[0] > a[0]}
+    between, restarts = step_times(summary, "loss" if losses else "step", attempts)
     seconds = dict(summary.select("step", "seconds_per_step")) or between or traced
     pyplot = plotting.pyplot("--picture", path)
     figure, (top, bottom) = pyplot.subplots(2, sharex=True, figsize=(8, 6), layout="constrained")
     for axes, values in (top, losses), (bottom, seconds):
         axes.plot(list(values), list(values.values()), ".-", markersize=3, linewidth=1)
         axes.yaxis.set_visible(bool(values))
+        if restarts:
+            height = axes.get_xaxis_transform()
+            axes.vlines(restarts, 0, 1, "C1", "dashed", label="restart", transform=height)
+    if restarts:
+        top.legend(loc="upper right")
     top.set_title("loss" if losses else "no loss: call mt.record(directory, step, loss=loss)")
     bottom.set_title("seconds per step" if seconds else "seconds per step: not recorded")
     bottom.set_xlabel("step since the last start" if traced and seconds is traced else "step")
@@ -57,7 +84,9 @@ def draw_picture(summary: RunSummary, traced: Mapping[int, float], path: str) ->
     finite = [loss for loss in losses.values() if math.isfinite(loss)]
     if finite and 0 < LOG_RATIO * min(finite) < max(finite):
         top.set_yscale("log")
+    caption = ""
     if seconds and (high := sorted(seconds.values())[int(0.95 * (len(seconds) - 1))]) > 0:
         bottom.set_ylim(0, 2 * high)
-    caption = "The longest times may be cut off: they can include a save or the wait for a restart."
+        if (longest := max(seconds.values())) > 2 * high:
+            caption = f"Times of up to {longest:.3g} s are cut off. They may include a save."
     plotting.finish(figure, path, caption)

@@ -89,14 +89,14 @@ def window(ranks, number):
 def rows(rank, begin, end):
     """Return [(label, spans)] of one rank: the program, then each track on which things travel.
 
-    Not the control word, 64 bytes a step.
+    Not mpitrain's own flags, a few bytes a step.
     """
     found = []
     for track in dict.fromkeys(span.track for span in rank.spans):
         spans = [span for span in rank.on(track) if span.end > begin and span.begin < end
                  and (track != steps.PROGRAM or span.name in COLORS)]
         lane, _, place = track.removeprefix("world ").partition(": ")
-        if spans and track != "steps" and lane != "control":
+        if spans and track != "steps" and not lane.endswith(steps.BOOKKEEPING):
             beside = " (concurrent)" if place not in ("", "0") else ""
             found.append((f"rank {rank.rank}: {LANES.get(lane, lane)}{beside}", spans))
     return found

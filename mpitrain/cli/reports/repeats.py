@@ -38,7 +38,7 @@ def mask(rows: Iterable[Row]) -> bytearray:
             for key in series:
                 undo(key, row["step"] + 1)
         elif row["kind"] in BY_STEP:
-            key = row["kind"], frozenset(row.keys() - {"launch"})
+            key = row["kind"], frozenset(row.keys() - {"launch", "first_record_time"})
             undo(key, row["step"])
             series[key].fromlist([index, row["step"]])
     return kept

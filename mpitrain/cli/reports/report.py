@@ -7,19 +7,19 @@ RUN is the directory with metrics.jsonl, or with a trace alone, or the run direc
 Nothing is asked of the ranks.
 """
 
+import math
 import os
 import statistics
 import time
 from itertools import compress
 from pathlib import Path
 
-from mpitrain import trace
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.common.format import format_table
 from mpitrain.cli.common.shared_run import is_shared_run
 from mpitrain.cli.launcher import history, why
-from mpitrain.cli.reports import curve, picture, read, repeats, restarts, shared_run
-from mpitrain.cli.reports.steps import ddp_gradients, splits, unmeasured
+from mpitrain.cli.reports import curve, picture, read, repeats, restarts, shared_run, step_table
+from mpitrain.cli.reports.steps import BOOKKEEPING, ddp_gradients, splits
 from mpitrain.cli.reports.summary import stream, summarize
 from mpitrain.cli.reports.traffic import traffic
 from mpitrain.errors import UsageError
@@ -29,15 +29,9 @@ from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.progress import duration, metric
 from mpitrain.utils.traffic import Traffic, megabytes
 
-SHOWN = 6   # rows of traffic
+LEAST_SHARE = 0.01  # of the bytes, for a row of traffic
 TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are no results
-NOT_MEASURED = {
-    "exposed": "compute and exposed were not measured: the host does not wait for GPUs with NCCL",
-    "data": 'data was not measured and is part of other; mark it with trace.span("data")',
-    "checkpoint": "checkp. was not measured: no step has a Checkpoints.save or a "
-                  'trace.span("checkpoint")',
-    "hidden": "hidden was not measured: no gradients went over mpitrain's backend",
-}
+VERDICTS = {outcome.STOP: "stopped", outcome.REQUEUE: "to be requeued", outcome.FAILED: "failed"}
 
 
 def main(argv):
@@ -70,8 +64,8 @@ def main(argv):
                          f"and the second with MPITRAIN_TRACE={os.path.join(chosen.run, 'trace')}")
     if chosen.picture:
         traced = {split.step: split.total for rank in ranks[:1] for split in splits(rank)[1:]}
-        curve.draw_picture(summary, traced, chosen.picture)
-    ended, well = ending(rows, run_dir)
+        curve.draw_picture(summary, traced, chosen.picture, [entry.start for entry in attempts])
+    ended, well = ending(rows, run_dir, last_start(rows, path, ranks, directory))
     restarted = restarts.describe(attempts, outcome.read_saved(run_dir)[0], time.time())
     if ranks and len(attempts) > 1:
         restarted.append("the figures from the trace cover only the last traced attempt")
@@ -79,8 +73,9 @@ def main(argv):
         restarted = [f"started {len(starts)} time{'s' * (len(starts) > 1)}; no metrics.jsonl, no "
                      "trace, and no attempts, which `mpitrain launch --max-restarts` records"]
     lines = [*progress(summary), *sent(rows), *curves(summary), *ddp(ranks),
-             *(time_of_steps(ranks) if ranks else exposed(summary)), *layout(ranks), *moved(ranks),
-             *slowest(ranks), *restarted, *ended, *next_command(rows, directory, well)]
+             *(step_table.describe(ranks) if ranks else exposed(summary)), *layout(ranks),
+             *moved(ranks), *slowest(ranks), *restarted, *ended,
+             *next_command(rows, directory, well)]
     print("\n".join(lines).lstrip("\n"))
     return 0
 
@@ -170,38 +165,13 @@ def ddp(ranks):
         noted = ranks[0].facts["traffic"]
         sizes = Traffic(*noted["nbytes"], 0, 0, 0, 0, other=noted.get("other", 0))
         lines.append(f"up to its last recorded step, rank {ranks[0].rank} {sizes}")
-        if totals := [split.total for split in splits(ranks[0])[1:]]:  # a median hides local SGD
+        totals = [split.without_saves for split in splits(ranks[0])[1:]]
+        if totals:  # a median hides local SGD
             lines.append(f"mean step {1e3 * statistics.fmean(totals):.2f} ms")
     elif found["reductions"] > 1:
         lines.append(f"gradients are reduced {found['reductions']} times per step; run all but "
                      "the last micro-batch under model.no_sync()")
     return lines
-
-
-def time_of_steps(ranks):
-    """Return a row for each rank: the medians of where its steps' time went."""
-    lines = ["", f"{'median ms':10} {'traced':>6} {'step':>9} {'compute':>9} {'exposed':>9} "
-             f"{'data':>9} {'checkp.':>9} {'other':>9} {'hidden':>9}"]
-    missing = set()
-    for rank in ranks:
-        found = splits(rank)[1:]   # the first learns the order of gradients
-        if not found:
-            lines.append(f"rank {rank.rank:<5} no steps recorded: it takes two steps of a "
-                         "DistributedDataParallel model or a DistributedOptimizer")
-            continue
-        absent = unmeasured(rank, found)
-        missing |= absent
-        figures = {name: statistics.fmean(part) if name == "checkpoint" else statistics.median(part)
-                   for name, part in zip(found[0]._fields[1:],
-                                         list(zip(*found, strict=True))[1:], strict=True)}
-        lines.append(f"rank {rank.rank:<5} {len(found):>6} " + " ".join(
-            f"{'n/a':>9}" if name in absent else f"{1e3 * figure:9.2f}"
-            for name, figure in figures.items()))
-    lines.append(f"traced: steps measured; 2 to {trace.KEPT} of a start, then every tenth, after "
-                 f"{10 * trace.KEPT} every hundredth, and so on")
-    lines.append("exposed: waiting for communication; hidden: communication overlapped with other "
-                 "work; checkp.: a mean")
-    return lines + [f"n/a: {why}" for name, why in NOT_MEASURED.items() if name in missing]
 
 
 def layout(ranks):
@@ -217,7 +187,7 @@ def layout(ranks):
 
 
 def moved(ranks):
-    """Return a row for each way in which rank 0, or the first there is, moved bytes."""
+    """Return a row for each way in which rank 0, or the first there is, moved many bytes."""
     if not ranks:
         return []
     hosts = len({rank.host for rank in ranks})
@@ -225,19 +195,26 @@ def moved(ranks):
     if not found:
         return ["", f"communication of rank {ranks[0].rank}: not measured; no collective "
                 "used mpitrain's backend"]
+    found = [one for one in found if not one.lane.endswith(BOOKKEEPING)]
+    total = sum(one.nbytes for one in found)
+    if not total:
+        return []
     names = {f"world {lane}": name for lane, name in picture.LANES.items()}
     rows = [(names.get(one.lane, one.lane.removeprefix("world ")), one.collective, one.link,
              one.algorithm.replace(" through slots", ""), one.operations, megabytes(one.nbytes, 2),
-             f"{one.nbytes / one.seconds / 1e9:.3f}" if one.seconds else "")
-            for one in found[:SHOWN]]
+             _rate(one.nbytes, one.seconds))
+            for one in found if one.nbytes >= LEAST_SHARE * total]
     head = "channel", "collective", "through", "algorithm", "calls", "MB", "GB/s"
-    lines = ["", f"traced communication of rank {ranks[0].rank}",
-             format_table([head, *rows], "<<<<")]
-    rest = found[SHOWN:]
-    if rest:
-        lines.append(f"and {len(rest)} more rows, {megabytes(sum(one.nbytes for one in rest))} MB")
-    return [*lines, "GB/s: buffer bytes divided by the time in flight, which includes waiting for "
-            "slower ranks"]
+    return ["", f"traced communication of rank {ranks[0].rank}",
+            format_table([head, *rows], "<<<<")]
+
+
+def _rate(nbytes, seconds):
+    """Return GB/s, with at least two significant digits."""
+    if not seconds:
+        return ""
+    rate = nbytes / seconds / 1e9
+    return f"{rate:.{max(2, 1 - math.floor(math.log10(rate)))}f}"
 
 
 def slowest(ranks):
@@ -257,14 +234,40 @@ def slowest(ranks):
     return ["", arrivals.describe(found._replace(rank=number)) + f" (on {ranks[found.rank].host})"]
 
 
-def ending(rows, run_dir):
-    """Return lines on how it ended, and whether it did so in order."""
+def last_start(rows, path, ranks, directory):
+    """Return a time by which the program's last start had begun, 0 if nothing tells.
+
+    `rows` are from the file `path`, and `ranks` from `directory`. A file's own time is a bound, in
+    case the clock of a rank is ahead of the file server's.
+    """
+    times = [0]
+    if rows:
+        recorded = rows[-1].get("first_record_time", rows[-1].get("time"))
+        if type(recorded) in (int, float):
+            times.append(min(recorded, _modified(path)))
+    if ranks:
+        file = Path(directory, f"rank-{ranks[0].rank}.json")
+        times.append(min(ranks[0].facts["run"].get("time", 0), _modified(file)))
+    return max(times)
+
+
+def _modified(path):
+    try:
+        return os.path.getmtime(path)
+    except OSError:
+        return 0
+
+
+def ending(rows, run_dir, started=0):
+    """Return lines on how it ended, and whether it did so in order. `started`: see `last_start`."""
     failures = sorted(records.failures(run_dir).values(), key=lambda failure: failure.time)
     last = rows[-1] if rows else {"kind": "none"}
     left = outcome.read(run_dir)
+    is_stale = left is not None and started > _modified(Path(run_dir, outcome.OUTCOME))
+    if is_stale:  # a launch with another run directory has continued the run
+        left, failures = None, []
     if left is not None and left.verdict != outcome.DONE:
-        return ["", f"ended, to {left.verdict}: {left.why}" if left.verdict == outcome.REQUEUE
-                else f"ended, {left.verdict}: {left.why}"], False
+        return ["", f"ended: {VERDICTS[left.verdict]}" + f"; {left.why}" * bool(left.why)], False
     if failures:
         return ["", *(f"failed: rank {f.rank} on {f.host}: {f.kind}: {f.message}"
                       for f in failures[:3])], False
@@ -280,7 +283,7 @@ def ending(rows, run_dir):
         return [], True
     lines = ["", f"ended: unknown; the last record is of kind {last['kind']!r}, step "
              f"{last.get('step', '?')}: the run is still going or was killed"]
-    if os.path.isdir(os.path.join(run_dir, "pages")):
+    if os.path.isdir(os.path.join(run_dir, "pages")) and not is_stale:
         lines += why.report(run_dir)
     return lines, False
 

@@ -8,7 +8,7 @@ A step of one rank, from the end of one `step()` to that of the next, is cut int
     other                     the rest
 
 Hidden communication is no part of that sum: something of this rank travelled
-while it did not wait. The control word, 64 bytes, does not count.
+while it did not wait. The few bytes of BOOKKEEPING do not count.
 """
 
 from bisect import bisect
@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 PROGRAM = "program"     # the track of what the program does
 COMPUTE = ("forward", "backward", "optimizer", "copy")
+BOOKKEEPING = ("control", "stop")  # ends of the names of channels that carry mpitrain's own flags
 
 
 class Split(NamedTuple):
@@ -30,6 +31,11 @@ class Split(NamedTuple):
     other: float
     hidden: float
 
+    @property
+    def without_saves(self):
+        """The seconds of the step, less those of its saves."""
+        return self.total - self.checkpoint
+
 
 def splits(rank):
     """Return the Split of every step in a Rank's trace."""
@@ -40,10 +46,15 @@ def splits(rank):
     return [_split(span, named, travels) for span in rank.on("steps")]
 
 
+def saves(rank):
+    """Return the moments at which the program was saving, also between the traced steps."""
+    return _spans(span for span in rank.on(PROGRAM) if span.name == "checkpoint")
+
+
 def in_flight(rank):
     """Return the moments at which the engine had an operation in flight."""
     return _spans(span for span in rank.spans if "place" in span.about
-                  and span.track != PROGRAM and not span.about["lane"].endswith("control"))
+                  and span.track != PROGRAM and not span.about["lane"].endswith(BOOKKEEPING))
 
 
 def ddp_waits(rank):
@@ -70,7 +81,7 @@ def ddp_gradients(rank):
 
 def unmeasured(rank, found):
     """Return the names of the fields in `found`, the Splits of `rank`, that were not measured."""
-    names = {name for name in ("compute", "data", "checkpoint")
+    names = {name for name in ("compute", "data")
              if not any(getattr(split, name) for split in found)}
     ddp = ddp_gradients(rank)
     if not ddp.get("timed", True):

@@ -151,7 +151,7 @@ def test_the_commands_say_what_was_measured_and_name_the_ddp_call(run, capsys):
     assert main(["report", str(run)]) == 0
     said = capsys.readouterr().out
     row = next(line for line in said.splitlines() if line.startswith("rank 0"))
-    assert row.split()[2:] == ["4", "142.00", "123.00", "14.00", "n/a", "n/a", "5.00", "n/a"]
+    assert row.split()[2:] == ["4", "142.00", "123.00", "14.00", "5.00"]
     assert "reduced 2 times per step" in said and 'trace.span("data")' in said
     advise = ["advise", "--profile", str(run), "--ranks", "2", "--links"]
     for links, method, advice in [
@@ -170,7 +170,7 @@ def test_the_commands_say_what_was_measured_and_name_the_ddp_call(run, capsys):
     path = run / "trace" / "rank-0.json"  # as over NCCL
     path.write_text(json.dumps(json.loads(path.read_text().replace('"timed":true', '"timed":0'))))
     assert main(["report", str(run)]) == 0
-    assert "142.00" + 6 * "       n/a" in capsys.readouterr().out
+    assert "142.00\ncompute and communication were not measured" in capsys.readouterr().out
     assert main([*advise, "1 Gbit/s, 1 us"]) == 2
 
 

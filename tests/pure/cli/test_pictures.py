@@ -13,6 +13,7 @@ from mpitrain.cli.common import plotting
 from mpitrain.cli.reports import picture
 from mpitrain.cli.reports.read import Rank, Span
 from mpitrain.errors import UsageError
+from mpitrain.runtime import progress
 from mpitrain.runtime.preemption import outcome
 
 pytestmark = pytest.mark.long
@@ -139,6 +140,21 @@ def test_a_run_is_drawn_without_its_lost_steps_and_with_its_nans_marked(report, 
     assert list(marks.get_xdata()) == [20]
     assert list(time.lines[0].get_ydata()) == pytest.approx([0.1, 0.1, 100, 0.1])
     assert time.get_ylim()[1] < 1, "the wait for the restart must not flatten the curve"
+
+
+def test_a_restart_is_marked_and_its_pause_is_no_step_time(report, tmp_path, monkeypatch):
+    for start, steps in (100.0, (10, 20, 30)), (900.0, (40, 50)):
+        progress._first_record_time.cache_clear()  # as in a new process
+        for step in steps:
+            with monkeypatch.context() as patch:
+                patch.setattr(progress.time, "time", lambda now=start + step: now)
+                progress.record(tmp_path, step, loss=1.0)
+    progress._first_record_time.cache_clear()
+    lines = (tmp_path / "metrics.jsonl").read_text().splitlines()
+    loss, time = report(map(json.loads, lines))
+    assert time.lines[0].get_xydata().tolist() == [[20, 1], [30, 1], [50, 1]]
+    assert [text.get_text() for text in loss.get_legend().get_texts()] == ["restart"]
+    assert [line[0][0] for line in time.collections[0].get_segments()] == [30]
 
 
 def test_a_run_without_a_loss_or_any_record_is_drawn_too(report, tmp_path):

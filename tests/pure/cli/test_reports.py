@@ -2,7 +2,9 @@
 
 import json
 import math
+import os
 import random
+import time
 
 import pytest
 import torch
@@ -264,7 +266,51 @@ def test_the_launchers_verdict_counts_where_it_left_one(tmp_path, capsys):
     outcome.write(tmp_path, outcome.Outcome(outcome.REQUEUE, "rank 1 was killed"))
     report.main([str(tmp_path)])
     said = capsys.readouterr().out
-    assert "ended, to requeue: rank 1 was killed" in said and "to resume: GO ON" in said
+    assert "ended: to be requeued; rank 1 was killed" in said and "to resume: GO ON" in said
+
+
+def test_the_verdict_of_an_earlier_launch_is_not_taken_for_the_end_of_the_run(tmp_path, capsys):
+    lines_of(tmp_path / "metrics.jsonl", [{**STEP, "time": time.time() - 60}])
+    outcome.write(tmp_path, outcome.Outcome(outcome.STOP, "asked to stop"))
+    os.utime(tmp_path / "outcome", (time.time() - 50,) * 2)
+    report.main([str(tmp_path)])
+    assert "ended: stopped; asked to stop" in capsys.readouterr().out
+    lines_of(tmp_path / "metrics.jsonl", [{**STEP, "time": time.time()}])
+    report.main([str(tmp_path)])
+    assert "ended" not in capsys.readouterr().out
+
+
+def test_all_saves_are_counted_and_are_no_part_of_the_step_time(tmp_path, monkeypatch, capsys):
+    clock = [0.0]
+    monkeypatch.setattr(trace, "now", lambda: clock[0])
+    trace.start(tmp_path, 0, 1)
+    for number in range(1, 3001):
+        clock[0] += 0.001
+        trace.step(number)
+        if number <= 290 or number % 500 == 0:  # in most of the traced steps, and between them
+            with trace.span("checkpoint"):
+                clock[0] += 0.01
+    trace.stop()
+    report.main([str(tmp_path)])
+    said = capsys.readouterr().out
+    assert f"296 saves took 2.96 s, {100 * 2.96 / (2.96 + 2.999):.1f} % of the time" in said
+    assert next(line for line in said.splitlines() if "rank 0" in line).split()[3] == "1.00"
+    file = tmp_path / "rank-0.json"  # as version 0.4 wrote it
+    file.write_text(file.read_text().replace(',"all_saves":true', ""))
+    report.main([str(tmp_path)])
+    assert "296 saves in the traced steps took 2.96 s\n" in capsys.readouterr().out
+
+
+def test_flags_and_small_collectives_get_no_row_and_are_not_hidden_communication(tmp_path, capsys):
+    trace.start(tmp_path, 0, 1)
+    for lane, count, end in ("buckets", 1000, 1.0), ("stop", 1000, 9.0), ("verbs", 2, 0.5):
+        about = {"lane": f"world {lane}", "call": f"all_reduce sum float32 x {count}"}
+        trace.add(lane, 0.0, end, f"world {lane}: 0", place=1, algorithm="ring", **about)
+    trace.stop()
+    report.main([str(tmp_path)])
+    (row,) = (line for line in capsys.readouterr().out.splitlines() if "all_reduce" in line)
+    assert row.startswith("gradients") and row.endswith(" 0.0000040")
+    assert steps.in_flight(read.ranks(tmp_path)[0]) == [(0.0, 1.0)]
 
 
 def test_the_curve_of_a_program_that_records_its_loss_is_drawn(tmp_path, capsys):
@@ -331,14 +377,15 @@ def test_the_picture_shows_a_step_of_median_length_or_the_one_asked_for(tmp_path
     assert (tmp_path / "a.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_the_report_explains_its_step_count_and_uses_standard_terms(tmp_path, capsys):
+def test_the_report_uses_standard_terms(tmp_path, capsys):
     recorded(tmp_path)
     file = tmp_path / "rank-0.json"
     text = file.read_text().replace("buckets", "verbs").replace("x 1000", "x 10")
     file.write_text(text.replace('"ring"', '"direct through slots"'))
     assert report.main([str(tmp_path)]) == 0
     page = " ".join(capsys.readouterr().out.split())
-    assert "median ms traced" in page and "2 to 300 of a start, then every tenth" in page
+    assert "median ms traced step compute exposed data other hidden" in page
+    assert "waiting for communication, 1.0 % of the traced time" in page
     assert "program's collectives all_reduce shared memory direct 12 0.00048 " in page
 
 
