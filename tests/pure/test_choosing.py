@@ -25,11 +25,10 @@ CASES = re.findall(
 @pytest.mark.parametrize("case", range(3), ids=["one node", "cluster", "shared network"])
 def test_the_cases_of_the_page_are_what_the_command_recommends(case, capsys):
     arguments, option, speedup = CASES[case]
-    assert main(["advise", *shlex.split(arguments)]) == 0
-    *_, verdict, call = capsys.readouterr().out.splitlines()
-    expected = f"optimizer, model, {option}" if option else "optimizer, model"
-    assert call.strip() == f"mt.DistributedOptimizer({expected})"
-    assert re.findall(r"\d+\.\d+", verdict) == ([speedup] if option else [])
+    assert main(["advise", *shlex.split(arguments), "--methods=common"]) == 0
+    answer = capsys.readouterr().out.split("\n\n")[0]
+    assert (option or "keep the defaults") in answer
+    assert re.findall(r"([\d.]+) times", answer) == ([speedup] if option else [])
 
 
 def measured_rows():

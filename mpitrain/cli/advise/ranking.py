@@ -43,8 +43,9 @@ def predict_rows(
     speeds: Speeds = REFERENCE_SPEEDS,
     slow: float = 1.0,
     ddp_bucket_bytes: int = 0,
+    schedules: Sequence[str] = tuple(constants.SCHEDULES),
 ) -> list[Prediction]:
-    """Return a Prediction for each schedule, wait_free first, and then for each method.
+    """Return a Prediction for each of `schedules`, wait_free first, and then for each method.
 
     With `ddp_bucket_bytes`, DDP assigns the buckets and is the only schedule.
     """
@@ -71,9 +72,10 @@ def predict_rows(
         gain = ranks / node.size * node_seconds / seconds
         rows.append(row._replace(worth=ranks, gain=gain if cluster.size > node.size else inf))
 
-    for name, figures in constants.SCHEDULES.items():
+    for name in schedules:
         if ends is None or name == "wait_free":
             label = DDP_BASELINE if ends else f'schedule="{name}"'
+            figures = constants.SCHEDULES[name]
             add(label, figures, partial(dense_step, schedule=name), None, cluster.size)
     for name, options in methods.items():
         speed = speeds.rate(name, *encoders(options, cluster))

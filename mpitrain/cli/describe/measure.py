@@ -57,6 +57,10 @@ class Profiler:
         self._current = StepTimes()
         self._depth = 0
 
+    @property
+    def on_gpu(self) -> bool:
+        return any(param.device.type == "cuda" for param in self._parameters)
+
     def __enter__(self) -> Profiler:
         from torch.nn.modules import module
         from torch.optim import optimizer
@@ -175,14 +179,17 @@ def main(argv: list[str]) -> int:
     if not steps or not (measured := layers(steps, profiler.names, profiler.nbytes)):
         hint = f"at least {WARMUP + 1} are needed, since the first {WARMUP} are warm-up"
         raise UsageError(f"{script!r} ended after {len(profiler.steps)} optimizer steps; {hint}")
-    write(args.file, measured, " ".join(args.program), len(steps), profiler.ddp)
+    write(args.file, measured, " ".join(args.program), len(steps), profiler.ddp, profiler.on_gpu)
     return 0
 
 
-def write(path: str, measured: list[Layer], program: str, steps: int, ddp: bool = False) -> None:
+def write(
+    path: str, measured: list[Layer], program: str, steps: int, ddp: bool = False, gpu: bool = False
+) -> None:
     import torch
 
-    where = f"{platform.node()}, {torch.get_num_threads()} threads, torch {torch.__version__}"
+    device = "a GPU" if gpu else f"{torch.get_num_threads()} threads"  # see Profile.on_gpu
+    where = f"{platform.node()}, {device}, torch {torch.__version__}"
     rows = [(*layer[:2], f"{layer.forward:.7g}", f"{layer.backward:.7g}") for layer in measured]
     with open(path, "w", encoding="utf-8", newline="") as file:
         file.write(f"# {program}: medians of {steps} steps in one process on {where}\n")

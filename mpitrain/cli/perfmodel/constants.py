@@ -70,7 +70,7 @@ COMPRESSORS = {
 }
 SYNCHRONIZERS = {
     "local_sgd": Method(2.0, "published: may be less accurate (SlowMo)", 0.7),
-    "diloco": Method(3.0, "published: on par in long runs (DiLoCo)", 0.6),
+    "diloco": Method(3.0, "needs a long run, which worth does not reflect (DiLoCo)", 0.6),
     "lean_diloco": Method(1.5, "takes the settings of dense training", 0.33),
     "one_bit_diloco": Method(1.5, "takes the settings of dense training", 0.44),
     "sparse_loco": Method(4.0, "published: better than DiLoCo (SparseLoCo)", 0.28, 5.2),

@@ -117,8 +117,13 @@ def make_cluster(machine: Machine, size: int, per_node: int, host: Host = UNLIMI
 
 def parse_links(text: str) -> Machine:
     """Return the default Machine with an inter-node link such as "10 Gbit/s, 50 us"."""
+    return replace(DEFAULT, inter=parse_link("--links", text))
+
+
+def parse_link(flag: str, text: str) -> Link:
+    """Return the Link that `flag` describes as "10 Gbit/s, 50 us"."""
     match = LINKS.fullmatch(text)
     if not (match and float(match[1]) and float(match[4])):
-        raise UsageError(f"--links={text!r}: give bandwidth and latency, as '10 Gbit/s, 50 us'")
+        raise UsageError(f"{flag}={text!r}: give bandwidth and latency, as '10 Gbit/s, 50 us'")
     rate = float(match[1]) * SCALES[match[2].upper()] / (1 if match[3] == "B" else 8)
-    return replace(DEFAULT, inter=Link(float(match[4]) * SECONDS[match[5].lower()], 1 / rate))
+    return Link(float(match[4]) * SECONDS[match[5].lower()], 1 / rate)

@@ -6,6 +6,7 @@ takes time. `profiles/` holds some; of others give the path. Spreadsheets' habit
 """
 
 import csv
+import re
 from pathlib import Path
 from typing import NamedTuple
 
@@ -50,6 +51,11 @@ class Profile(NamedTuple):
     def nbytes(self):
         """Bytes of all gradients."""
         return sum(layer.nbytes for layer in self.layers)
+
+    @property
+    def on_gpu(self):
+        """Whether the comments say that a GPU computed. A trace does not record its device."""
+        return re.search(r"\bGPU\b", self.about) is not None
 
     def stretched(self, forward, backward):
         """Return the same model whose forward and backward take so many times as long."""

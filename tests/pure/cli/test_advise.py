@@ -1,5 +1,7 @@
 """`mpitrain advise`: steps against closed forms and counted bytes, and what it recommends."""
 
+import re
+
 import pytest
 
 pytest.importorskip("torch")
@@ -196,7 +198,7 @@ def test_the_bytes_off_a_node_are_those_that_training_counts(method):
 
 def test_ddp_on_nodes_of_eight_gpus_is_told_what_leaves_a_node(capsys):
     assert main(["advise", "--ddp", "--ranks", "64", "--per-node", "8", "--methods", "bf16"]) == 0
-    header, dense, bf16 = capsys.readouterr().out.splitlines()[2:5]
+    header, dense, bf16 = capsys.readouterr().out.split("\n\n")[-2].splitlines()
     end = header.index("MB off a node") + len("MB off a node")
     share = float(bf16[:end].split()[-1]) / float(dense[:end].split()[-1])
     assert share == pytest.approx((7 / 8) / (63 / 64) / 2, rel=0.01)
@@ -276,15 +278,15 @@ def test_with_one_slow_rank_only_those_that_do_not_wait_for_it_are_faster():
 def test_a_method_that_loses_to_one_node_is_not_recommended(method, per_node, advice, capsys):
     words = ["advise", "--ddp", "--links=0.3 Gbit/s, 50 us", f"--methods={method}"]
     assert main([*words, f"--ranks={4 * per_node}", f"--per-node={per_node}"]) == 0
-    assert advice in capsys.readouterr().out.splitlines()[-1]
+    assert advice in capsys.readouterr().out.split("\n\n")[0]
 
 
-@pytest.mark.parametrize("methods", [[], ["--methods=all"]])
+@pytest.mark.parametrize("methods", [["--methods=common"], ["--methods=all"]])
 def test_lean_diloco_is_the_only_synchronizer_that_is_recommended(methods, capsys, monkeypatch):
     monkeypatch.setitem(constants.METHODS, "one_bit_diloco", constants.Method(1.0, "at no cost"))
     words = ["advise", "--ddp", "--profile=six", "--ranks=4", "--links=1 Gbit/s, 50 us"]
     assert main([*words, *methods]) == 0
-    assert "lean" in capsys.readouterr().out.splitlines()[-1].lower()
+    assert "lean" in capsys.readouterr().out.splitlines()[1].lower()
 
 
 @pytest.mark.parametrize("per_node, between", [(1, "ranks"), (4, "nodes"), (12, "ranks")])
@@ -295,6 +297,67 @@ def test_lean_diloco_is_predicted_with_the_replicas_that_it_chooses(per_node, be
     default, by_rank, by_node = (row[1:] for row in predict_rows(ONE, methods, cluster)[-3:])
     assert default == (by_node if between == "nodes" else by_rank)
     assert per_node == 1 or by_rank != by_node
+
+
+def advise(capsys, *words):
+    """Return the paragraphs that the command prints."""
+    assert main(["advise", *words]) == 0
+    return capsys.readouterr().out.split("\n\n")
+
+
+def rows_of(table):
+    """Return {method: its cells}, without the header."""
+    rows = [re.split(r"\s{2,}", line) for line in table.splitlines()[1:]]
+    return {name: cells for name, *cells in rows}
+
+
+def test_the_answer_precedes_the_assumptions_and_the_methods_of_the_guide(tmp_path, capsys):
+    traced_run(tmp_path, [(0.4, 1 << 20)])
+    answer, assumptions, table, _ = advise(capsys, f"--profile={tmp_path}")
+    assert answer.startswith("On 2 to 64 ranks, keep the defaults")
+    assert re.findall(r"\((--[a-z-]+)\)", assumptions) == [
+        *("--profile", "--links", "--per-node", "--encode")
+    ]
+    assert list(rows_of(table)) == [
+        "dense (the defaults)",
+        'compressor="int8"',
+        'synchronizer="lean_diloco"',
+        "synchronizer=mt.LeanDiLoCo(overlap=True)",
+    ]
+
+
+def test_common_adds_the_schedules_the_other_methods_and_every_number_of_ranks(capsys):
+    *_, scaling, table, _ = advise(capsys, "--profile=six", "--ranks=2..4", "--methods=common")
+    assert scaling.splitlines()[0].split()[-2:] == ["2", "4"]
+    assert {'schedule="dear"', *map(as_arguments, METHODS.split(","))} < rows_of(table).keys()
+
+
+@pytest.mark.parametrize("gigabits, changes", [(1, True), (5, False)])
+def test_a_gpu_profile_is_told_whether_faster_encoding_changes_the_answer(
+    gigabits, changes, capsys
+):
+    words = "--profile=resnet50", "--ranks=4", f"--links={gigabits} Gbit/s, 20 us"
+    answer, note, _, table, _ = advise(capsys, *words)
+    fast_answer, assumptions, fast_table, _ = advise(capsys, *words, "--encode=100000")
+    assert "a GPU's, but the encoding speed is a CPU's" in note
+    assert "given 100000 GB/s" in assumptions
+    assert (answer.split("A step")[0] != fast_answer.split("A step")[0]) == changes
+    assert ("would change" in note) == changes
+    assert not changes or fast_answer.splitlines()[1] in note
+    at_best = [float(cells[1]) for cells in rows_of(table).values()]
+    fast = [float(cells[0].rstrip("*")) for cells in rows_of(fast_table).values()]
+    assert at_best == pytest.approx(fast, rel=0.02)  # their buckets may differ
+
+
+def test_the_speed_inside_a_node_is_stated_and_can_be_given(tmp_path, capsys):
+    path = tmp_path / "one.csv"
+    path.write_text("# on a GPU\nname,nbytes,forward,backward\none,1000000000,0.1,0.1\n")
+    words = f"--profile={path}", "--ranks=2", "--per-node=2", "--links=1 Gbit/s, 1 us"
+    _, note, assumptions, *_ = advise(capsys, *words)
+    assert "--node-links" in note and "5 GB/s, 5.6 us, a CPU's shared memory" in assumptions
+    answer, note, *_ = advise(capsys, *words, "--node-links=100 GB/s, 1 us")
+    assert "takes 210 ms" in answer  # 200 ms of computation, then 1 GB at 100 GB/s
+    assert "--node-links" not in note
 
 
 def test_every_method_is_known():
@@ -322,6 +385,7 @@ def test_what_is_to_be_pasted_stands_for_the_method():
     "words, said",
     [
         (["--links", "10 Gbit"], "as '10 Gbit/s, 50 us'"),
+        (["--node-links", "fast"], "--node-links='fast'"),
         (["--links", "0 Gbit/s, 50 us"], "--links"),
         (["--links", "1.2.3 GB/s, 1 ms"], "1.2.3"),
         (["--links", "1 GB/s, 1 us", "--machine", "ib100"], "give one of them"),
@@ -454,5 +518,6 @@ def test_a_table_of_tune_is_a_network(tmp_path, capsys):
     said = []
     for words in (["--machine", str(path)], ["--links", "1 Gbit/s, 50 us"]):
         assert main(["advise", "--profile", "six", "--ranks", "4", *words]) == 0
-        said.append(capsys.readouterr().out.splitlines()[1:])
+        parts = capsys.readouterr().out.split("\n\n")
+        said.append([part for part in parts if not part.startswith("Assumptions")])
     assert said[0] == said[1] and "*" in "".join(said[0])

@@ -85,6 +85,13 @@ def test_without_steps_or_a_file_it_says_what_is_missing(measured, capsys, words
     assert said in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("gpu", [False, True])
+def test_a_profile_says_whether_a_gpu_computed(gpu, tmp_path):
+    path = str(tmp_path / "mine.csv")
+    measure.write(path, [profiles.Layer("one", 4, 1.0, 1.0)], "train.py", 1, gpu=gpu)
+    assert profiles.read(path).on_gpu == gpu
+
+
 def test_a_ddp_program_that_accumulates_runs_as_the_only_rank(measured, tmp_path, capsys):
     wrap = """torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(model)
