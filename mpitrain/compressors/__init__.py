@@ -2,6 +2,12 @@
 
 A name selects the defaults, `compressor="top_k"`, and an object sets options, `TopK(0.05)`.
 
+On GPUs, the Triton kernels and the torch code decode to the same bits, apart from the payload of a
+NaN. A subclass that changes the encoding uses the torch code. The quantizers divide in float64 to
+round as the CPU does, which costs more on GPUs with few float64 units. A float16 bucket is first
+copied to float32. So is a bfloat16 bucket with error feedback, in a hierarchical exchange, or under
+the schedule "dear".
+
 The files form layers. None imports from a layer above its own, and there is no import cycle.
 
     buckets       selection         which parameter gets which compressor

@@ -84,6 +84,8 @@ class Compressor(Codec, Protocol):
     A compressor is a frozen value without state. Parameters with equal compressors share buckets.
     A compressor with its own `talk` may omit `length`, `encode` and `sum`; gossip then rejects it.
     Its optional members are those of `CompressorTraits`.
+    With `two_step`, its `encode` is called once for each sender's chunk, which takes time on many
+    ranks.
 
     Attributes:
         unit: Buckets are split between ranks at multiples of this many elements.

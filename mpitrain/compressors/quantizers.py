@@ -159,6 +159,13 @@ class Int8(Blocks):
     Sums are computed in float32. The error is at most 1/254 of the block's largest magnitude, once
     for each rank's gradients and once for the average.
 
+    A gradient below 1/254 of its block's largest becomes zero. If one input feature is hundreds of
+    times larger than the others, that happens in every step, and these weights stop learning.
+    Normalize the feature, or use `BF16`; stochastic rounding hardly helps.
+
+    Like the other quantizers, it sends at most twice its encoded size on any number of ranks. Each
+    sender's chunk is padded to a block, so with thousands of senders a short bucket saves nothing.
+
     Args:
         rounding: "nearest" or "stochastic". Stochastic errors are up to twice as large, but do not
             accumulate over steps.

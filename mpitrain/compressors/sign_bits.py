@@ -190,6 +190,9 @@ class Int1(ScaledSigns):
     It is made for parameter deltas; see `LeanDiLoCo`. The signs of a block of 256 share one
     scale. Zeros stay exact only in aligned groups of 32. Small tensors are sent as bfloat16.
 
+    A lone large value in a block gets the same magnitude as the others, so it arrives over many
+    exchanges.
+
     Source: Tang et al., DoubleSqueeze (ICML 2019), with a larger scale.
     """
 

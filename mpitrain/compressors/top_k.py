@@ -38,6 +38,10 @@ class TopK(Sparsifier):
     step than dense gradients.
     Source: Stich et al., Sparsified SGD with memory (NeurIPS 2018), algorithm 1.
 
+    In a hierarchical exchange, each rank of a node compresses whole tensors, as with `GTopK` and
+    `FastSGD`. The rank with the largest tensor, often an embedding, can therefore hold much more
+    than an equal share of the residuals.
+
     Args:
         share: Fraction of the elements to send. At 0.01, a rank receives 2 % of the dense bytes
             from each other rank.

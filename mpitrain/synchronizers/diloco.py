@@ -38,6 +38,13 @@ class DiLoCo:
     parameters, another with `delay`, and the outer momentum. Sources: Douillard et al., DiLoCo
     (arXiv 2311.08105); Streaming DiLoCo (2501.18512).
 
+    Call `synchronize()` on all ranks before you write to the weights. Otherwise the write counts as
+    a delta, and the outer momentum applies it several times.
+
+    With `delay=1`, a thread runs the exchange, which needs MPI's thread level "serialized" or
+    higher. With `between="nodes"`, the outer momentum is not divided if there is no error feedback
+    and you pass `shard_state=True` or use SGD without momentum.
+
     Args:
         every: Steps per round. Lower it if the losses of the ranks diverge.
         lr: Outer learning rate. Lower it if the loss jumps after a round.
@@ -51,7 +58,7 @@ class DiLoCo:
         between: "nodes" or a `SharedRun`; see `LocalSGD`.
         shard_state: Each rank holds only 1/ranks of the outer momentum, also in its `state_dict()`,
             until `synchronize()` or a save gathers it. It has no effect with a compressor or
-            `delay`.
+            `delay`, because its all-gather can be neither compressed nor overlapped.
 
     Raises:
         UsageError: If an option is invalid.

@@ -31,6 +31,10 @@ class Gossip:
     D-PSGD (NeurIPS 2017) and AD-PSGD (ICML 2018); Assran et al., Stochastic gradient push (ICML
     2019); for compression, Koloskova et al., CHOCO-SGD (ICML 2019); Wang et al., MATCHA (2019).
 
+    All ranks still wait for each other every 16 exchanges, to check for stop requests. If the
+    number of ranks is a power of two, the default graph reaches the exact average after
+    log2(ranks) exchanges. `Gossip("ring").gap(16)` tells how fast another graph mixes on 16 ranks.
+
     Args:
         graph: "one_peer" is one peer per exchange, at the distances 1, 2, 4, ... in turn;
             "exponential" is all of those at once; "ring" and "grid" are the neighbours; "pairs" is

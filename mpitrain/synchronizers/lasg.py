@@ -60,6 +60,14 @@ class LASG:
     sends nothing of the compressed tensors; that is SASG. Memory: four copies of the gradients.
     Source: Chen, Sun and Yin, LASG (arXiv 2002.11360); with Adam, their CADA.
 
+    A rank that skips still waits for the others. Reusing gradients lowers the highest stable
+    learning rate. Clipping is local, and nothing overlaps with backward. `traffic` omits one small
+    all-reduce per step. A rank that overflows, or has finished in `join()`, is left out of the
+    average. All ranks upload after a save or a load, so checkpoints load on any number of ranks.
+
+    The default rule relies on the noise of different batches averaging out. The second pass of
+    "same_batch" updates BatchNorm's statistics again.
+
     Args:
         threshold: A larger value skips more uploads, and 0 skips none.
         max_delay: The most uploads that a rank skips in a row.

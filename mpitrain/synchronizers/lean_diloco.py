@@ -29,6 +29,50 @@ class LeanDiLoCo:
     because it clears residuals and first moments. A single replica trains as without it.
     Memory: 1.5 copies of the parameters, which the ranks of a replica divide.
 
+    Call `synchronize()` on all ranks before you write to the weights. Otherwise the write counts as
+    a delta, and the outer momentum applies it several times.
+
+    **Conversion.** Adam and Muon divide by the size of one replica's gradient, which exceeds that
+    of the mean gradient. Their steps must therefore grow by the noise s: the norm of a replica's
+    delta over that of the mean delta. For n replicas, s is between 1 and the root of n. It is
+    measured in each round, from a sketch of 1 kB. For SGD, s is 1.
+
+    - SGD: the momentum is at most 0.1. The rate is multiplied by 0.2 (1 - new momentum) / (1 - your
+      momentum).
+    - Adam and AdamW: the first beta, which is their momentum, is at most 0.3. The rate is
+      multiplied by 0.2 min(s, 2). A decoupled weight decay is divided by s.
+    - Muon: as Adam, with a momentum of at most 0.8.
+    - Above 4 replicas, the second beta of torch's Adam is raised to the power 4/n, with n at most
+      32. Moments of 16 bits are too coarse for that, and keep your beta.
+    - 16-bit weights would round the shorter steps away. A group that trains such weights takes
+      steps as long as in dense training, and its mean delta is scaled down instead. At high rates
+      that costs a little.
+
+    Schedulers, logs and checkpoints see your settings. Step hooks may see the converted ones, and
+    so does a closure that is passed by position under DDP or FSDP2.
+
+    **Outer step.** The mean delta d is multiplied by the part of s that the rate has not taken.
+    Then v = 0.8 v + d, and the weights move by 1.5 d + 0.7 v. Residuals decay by 0.9 per round.
+
+    **Rare rows**, as in an embedding, have second moments near zero on most replicas. Every 16
+    steps, the replicas therefore scale Adam's `exp_avg_sq` to their common means by row and by
+    column. Quantized moments are left as they are.
+
+    **Saves and evaluations.** Within a round, and always with `overlap`, an evaluation, a save and
+    `synchronize()` take the weights from the round's start plus the one-bit mean of the deltas.
+    These last steps get no outer momentum. A save and `close()` take each chunk of the second
+    moments, or of SGD's or Muon's momentum, from one replica, in bfloat16. Other optimizer state is
+    averaged uncompressed, and with `adjust_optimizer=False` all of it is.
+
+    **State.** The residual and the outer momentum have 8 bits, except for float64 and complex
+    parameters. Checkpoints hold that momentum in bfloat16. With another compressor that has error
+    feedback, the buckets are exchanged one after another, so that only one has a float residual.
+
+    **Speed.** For float32 and bfloat16 weights, a round runs as fused C or Triton kernels. They
+    give the same bits as the torch code that serves all other cases. The C kernels use one thread,
+    and the 8-bit state makes a round take more CPU time than one of `OneBitDiLoCo`. With `overlap`,
+    a blocking collective after a step, such as the stop check, can queue behind a fragment.
+
     Args:
         every: Steps per round. It sends 3.4 % / `every` of the bytes; longer rounds learn less.
         overlap: Send one of `every` fragments during each step, and apply it a step late. Use it

@@ -18,6 +18,29 @@ class LocalSGD:
     et al., Don't use large mini-batches, use local SGD (ICLR 2020); for `grow`, Spiridonoff et al.
     (2021); for `loss`, Wang and Joshi, Adaptive communication strategies (arXiv 1810.08313).
 
+    **Saves.** A save averages the optimizer's state and any residuals, uncompressed. A second save
+    without a step between sends only what you have changed or loaded. `close()` sends as much as a
+    save, but `DistributedOptimizer` leaves out the residuals.
+
+    **Divided state.** With `between="nodes"`, here and in the other synchronizers, the method's
+    state has as many shares as the smallest node has ranks. These calls build whole tensors, which
+    stay in host memory until the next step:
+
+    - `full_state_dict()`, `stateful()` and `load_state_dict()` build the outer momentum and the
+      residual on every rank. So do `Checkpoints` and Lightning without `keep_divided=True`.
+    - `synchronize()` builds the outer momentum. It also builds the residual if no step has followed
+      a save or a load.
+    - A save of Transformers' Trainer, or of Lightning with `keep_divided=True`, builds both on the
+      first rank of each node.
+
+    The state is not divided in reproducible mode, with a compressor of your own or one that is not
+    hierarchical, or with an embedding that has `max_norm`. Nor is it if the parameters are on
+    several devices or share memory.
+
+    **Over NCCL**, a node's gradients wait behind a delayed exchange between the nodes, which then
+    overlaps at most one step. To avoid that, give DDP an NCCL group of each node's ranks, and pass
+    the synchronizer to `DistributedOptimizer` without `between`. That was tested only with gloo.
+
     Args:
         every: Steps per round; traffic and waiting fall to 1/every. With longer rounds the replicas
             drift further and training needs more samples. 8 is conservative.

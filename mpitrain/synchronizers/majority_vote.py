@@ -23,6 +23,11 @@ class MajorityVote:
     1.03 bits per value, and all ranks have the same model after each step. Small tensors average
     dense gradients instead. Memory: one more copy of the parameters.
 
+    The exchange runs in `step()`, so nothing overlaps with backward. Clipping and overflows affect
+    only a rank's own gradients. The wrapped optimizer and its step hooks see only the small
+    tensors, after the large ones have been updated. Buffers and stop requests are synchronized
+    every 16 steps.
+
     A zero votes at random, and a tie is decided at random; the following step takes the opposite
     sign, so that neither moves a parameter over time. An aligned group of 32 zeros abstains, and
     one of 32 ties leaves its parameters in place.

@@ -39,6 +39,9 @@ class OneBitAdam:
     stay with dense Adam. Memory: about five more copies of the parameters.
     Source: Tang et al., 1-bit Adam (arXiv 2102.02888).
 
+    After the warm-up, or from the first `join()` on, the exchange runs in `step()`. What
+    `MajorityVote` says about overlap, clipping, step hooks and buffers then holds here too.
+
     Args:
         start: Steps of dense Adam. Let them outlast the warm-up of the learning rate. A parameter
             that is added or unfrozen later stays dense for as many steps of its own.

@@ -38,6 +38,17 @@ class OneBitDiLoCo:
     A single replica trains as without it. Memory: three copies of the parameters, which the
     ranks of a node divide with `between="nodes"`.
 
+    It differs from `LeanDiLoCo` as follows:
+
+    - It does not measure the noise s, but takes the root of the number of replicas, for up to 8 of
+      them. It multiplies the learning rate by s / 4. With large batches that is too much, and a
+      rate that suits dense training can diverge.
+    - The first beta is at most 0.1. The outer step is Nesterov's. Residuals decay by 0.85 a round.
+    - Each rank is a replica by default. Adam's second moments are not shared.
+    - Its state has 32 bits. Evaluations and saves take exact means.
+    - 16-bit weights get the same lower rate as others, so a fine-tuning run can learn less than
+      one rank alone.
+
     Args:
         every: Steps per round. It sends 3.4 % / `every` of the bytes; longer rounds learn less.
         overlap: Send one of `every` fragments during each step, and apply it a step late. Use it

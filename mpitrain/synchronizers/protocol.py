@@ -43,7 +43,10 @@ class Transport(Protocol):
 
 
 class Synchronizer(Protocol):
-    """The options of a method, as a frozen value. For optional members see `SynchronizerTraits`."""
+    """The options of a method, as a frozen value. For optional members see `SynchronizerTraits`.
+
+    If the optimizer keeps master weights, a synchronizer of your own must update them too.
+    """
 
     def rounds(self, tools: Tools, /) -> object:
         """Create the state of this method for an optimizer: a `Rounds`, or one with its members."""

@@ -25,6 +25,14 @@ class SparseLoCo:
     residual takes the place of DiLoCo's outer momentum. A `compressor` given to the optimizer
     replaces `FastSGD`. Memory: three copies of the parameters.
 
+    Each sender sends to all others, so p senders need about p/228 of the bytes of `LocalSGD`. With
+    another compressor, `decay` needs one that has error feedback.
+
+    The defaults suit short runs of small models; the authors use `every=30, share=1/64,
+    decay=0.95`. With three times the learning rate and Adam's usual momentum, it matches `LocalSGD`
+    in `mpitrain compare --tune --seeds 5 --methods local_sgd,sparse_loco`. It falls behind in a
+    shorter run with less momentum.
+
     Source: SparseLoCo (arXiv 2508.15706). Its authors' code selects within blocks of 64 x 64, has
     evenly spaced intervals, and clips long updates. This selects within shorter blocks of
     consecutive elements, does not clip, and sends small tensors dense.
