@@ -99,6 +99,43 @@ class MPITrainStrategy(DDPStrategy):
 
     With `import pytorch_lightning`, import it from `mpitrain.pytorch_lightning`.
 
+    Stopping and ending:
+
+    - The strategy receives the signals in Lightning's place. In your own Slurm script, it saves
+      and then triggers Lightning's auto-requeue. After the last step it lets `fit` finish.
+    - With `resume=True` or a `ModelCheckpoint`, a finished or early-stopped run leaves a
+      checkpoint. A longer run continues from the weights as they were before `on_train_end`.
+    - Setting `trainer.should_stop` in a training hook only pauses the run.
+
+    What `fit(ckpt_path="last")` loads:
+
+    - With `resume=True`, the newest checkpoint, as if no path were given.
+    - Without it, Lightning chooses, until the run has saved on a stop request. From then on it is
+      the newest checkpoint that belongs to the directory of this `ModelCheckpoint`.
+    - A `ModelCheckpoint` without `dirpath` saves in the logger's `version_N`, so all versions are
+      searched. If the program has already set the version or used the logger, just that one is.
+    - In `validate`, `test`, `predict`, a `Tuner` and a `fast_dev_run`, Lightning always chooses.
+
+    Resuming:
+
+    - A `ModelCheckpoint` without `dirpath` keeps saving into the first start's `version_N`.
+    - An iterable without indices or a state loads the finished batches again, and discards them.
+    - The logger "mpitrain" reports skipped hooks and lost gradients at level INFO.
+    - Changed settings are noticed, with two gaps: loaders that are reloaded during training, and
+      the rate after `Tuner.lr_find` on the same trainer.
+    - If the program reads `estimated_stepping_batches`, a resume calls `train_dataloader` twice.
+
+    Checkpoints that need `weights_only=False`:
+
+    - The first such save warns; with `AsyncCheckpointIO` the second does. The files of other
+      plugins are not checked.
+    - The strategy loads a saved `pathlib.Path`. `load_from_checkpoint` and LightningCLI's
+      `--ckpt_path FILE` refuse one.
+    - For neuraloperator's models, remove the state dict's key "_metadata" in `on_save_checkpoint`.
+
+    With several optimizers, one step of each counts once for a synchronizer's `every`. Lightning's
+    `global_step` counts each optimizer's step.
+
     Args:
         compressor: A name or an object, as for `register_compression`. Default: dense gradients.
         synchronizer: A name or an object, as for `register_synchronizer`. Default: average the
