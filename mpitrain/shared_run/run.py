@@ -25,6 +25,31 @@ class SharedRun(JobGroup):
     Give it to `LocalSGD` or `DiLoCo` as `between`, and loop over `batches` inside `join`. The ranks
     of a job average gradients in every step, and the jobs average their models after each round.
 
+    A round:
+
+    - Each job writes its delta, the change of its weights. One job writes their mean, weighted by
+      samples, and the round's verdict: a small file that says whose deltas count, and never
+      changes. Buffers come from the job with the most samples.
+    - Only rank 0 uses the files. It polls about once a second, and makes dozens of file operations
+      at the end of a round.
+    - For a job that has died, the others wait 3 s plus twice the time of a slow step and a write.
+    - With error feedback, the mean is written as int8. A job hands in its residual only if it
+      stops within a round.
+    - Jobs claim blocks of the sampler's order, so no sample is used twice in an epoch. A job that
+      joins later gets new seeds for the global random generators.
+
+    The directory:
+
+    - Hard links stay within one folder, as older BeeGFS requires. A directory that is copied over
+      an older copy of itself continues correctly. Both are tested in a simulation.
+    - `mpitrain jobs stop` creates the file `stopped`. Remove it, or submit again, to continue.
+    - `mpitrain report` counts samples as lost if they were claimed and are in no round. It lists a
+      killed job as a member until a round leaves it out. Its picture labels at most 40 jobs. A
+      purge can remove the early rounds from the report.
+
+    A job warns if its learning rate starts at, or warms up to, the peak from which the run's rate
+    has fallen. A rate that is a tensor, or that a larger batch explains, causes no warning.
+
     Args:
         directory: A directory that rank 0 of every job can write. Created if missing.
         samples: The run ends when all jobs together have trained on so many.
@@ -33,6 +58,8 @@ class SharedRun(JobGroup):
         keep_every: Also save and pin the checkpoint of every round that is a multiple of this.
         start_from: Another run's checkpoint, or its directory for the newest. A new run takes its
             weights, optimizer, `state` and position in the data, and `samples` includes its own.
+            It reads on after the furthest sample learned; with another sampler, from the start.
+            The old directory is never written.
 
     Attributes:
         progress (float): The trained fraction of `samples`, for the learning rate. Within a round,
@@ -101,7 +128,11 @@ class SharedRun(JobGroup):
 
         Entering loads the run's weights, optimizer state and `state`, and sets `progress`. Leaving
         hands in this job's delta and saves, unless `batches` has ended and done so. After an
-        exception it does neither.
+        exception it does neither. Changes of `state` after the run has finished, or after this job
+        has stopped, are not saved. After a stop, later blocks yield no batches either.
+
+        Entering warns if it replaces weights that `Checkpoints.load` has loaded. Weights that were
+        loaded in another way are replaced silently.
 
         Args:
             sampler: A `Sampler` over the optimizer's ranks. Only its batch size may differ by job.
@@ -122,7 +153,11 @@ class SharedRun(JobGroup):
 
         It ends when the run is finished, or on a request to stop, as for `should_stop`. The job has
         then left, and the model has the run's weights. After `break`, another call continues.
-        Outside `join` it joins by itself, and hands in the delta even after an exception.
+        A batch that you fetch and skip counts as trained.
+
+        Outside `join` it joins and leaves by itself, and cannot tell an exception from `break`.
+        Both hand in the delta, and only a later `optimizer.synchronize()` saves. Calling it again
+        then ends the round, and trains on even after a stop.
 
         Args:
             sampler: The one given to `join`.

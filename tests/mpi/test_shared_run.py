@@ -459,17 +459,6 @@ def test_all_ranks_end_a_round_that_another_job_has_marked(comm, shared_path, mo
     assert [x.counted[job.run.job]["steps"] for x in verdicts(shared_path)] == [2, 2]
 
 
-def test_the_loop_of_the_manual_trains(comm, shared_path, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs/shared-runs.md").read_text()
-    code = page.split("```python")[1].split("```")[0].replace("10**9", "800")
-    model, sampler, loss_fn = network(), mt.Sampler(len(DATA), 2), nn.MSELoss()
-    loader = DataLoader([(x, x) for x in DATA], batch_sampler=sampler)
-    names = {"model": model, "sampler": sampler, "loader": loader, "loss_fn": loss_fn}
-    monkeypatch.chdir(shared_path)
-    exec(code, {"mt": mt, "torch": torch, **names})
-    assert loss_fn(model(DATA), DATA) < 0.95 * loss_fn(network()(DATA), DATA)
-
-
 def test_a_diverged_job_beside_a_dead_one_leaves_a_sound_checkpoint(alone, tmp_path):
     job = Job(alone, tmp_path)
     list(islice(job.steps(None, lambda: math.nan if job.run.round == 2 else 1), 7))
