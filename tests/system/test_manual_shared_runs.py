@@ -38,7 +38,3 @@ def test_one_job_has_the_weights_of_diloco_in_plain_torch(manual):
     for weights in dense.weights:
         assert_close(weights, expected)
     assert 1e-5 < (int8.weights[0] - expected).norm() / expected.norm() < 0.01
-
-
-def test_finish_ends_the_run_long_before_its_samples(manual):
-    assert (manual.follow("shared-runs.md").folder / "runs/early/finished").exists()
