@@ -52,13 +52,17 @@ class Checkpoints:
 
     Use it in a `with` block, or call `close()`. All ranks raise the same errors.
 
+    An old checkpoint is removed only after a newer one has been read back and verified. That costs
+    one read of a checkpoint for every `keep` saves.
+
     Args:
         directory: A directory that all ranks share. Created if missing.
         keep: How many to keep, or None for all. Pinned ones and the two newest valid ones stay.
         mode: "shared" (one file), "sharded" (one per rank, which avoids lock contention) or
             "collective" (one file, through parallel HDF5).
         comm: The ranks, as for `Sampler`. Under torchrun each process works alone by default,
-            until it passes DTensors or collective state.
+            until it passes DTensors or a method's state. From then on all ranks of torch's default
+            group take part, as they always do in `should_stop`.
         keep_every: Also keep every step that is a multiple of this.
         coherent: Whether several nodes can safely write one file; if not, as on NFS, rank 0 writes
             alone. Default: True on Lustre, GPFS, local file systems and a single node.
@@ -140,8 +144,9 @@ class Checkpoints:
             extra: Numbers, strings, tensors and arrays in nested dicts and lists, from rank 0.
             blocking: If False, return after copying the state, and write in background processes.
                 They outlive killed ranks, except under `--max-restarts`, but not a killed batch
-                job. The next `save`, `load` or `close` waits for them and raises their errors. Not
-                with `mode="collective"`.
+                job. The next `save`, `load` or `close` waits for them and raises their errors. If
+                no such call follows a failure, the program exits with code 1. A save of a lower
+                step than the directory holds, other than 0, blocks. Not with `mode="collective"`.
             state: Further stateful objects or dicts by name, as in `{"ema": ema}`. Saved per rank.
                 One with `collective_state = True`, as from `register_compression`, is stored once:
                 all ranks call its `full_state_dict()` before model and optimizer are read.
@@ -151,6 +156,47 @@ class Checkpoints:
             Disagreement: If the ranks differ in the step, or in names or shapes.
             SaveFailed: If writing fails, or another running job has saved this step. Older
                 checkpoints stay intact.
+
+        Types:
+            Numbers, strings, enums, the standard containers and their subclasses keep their type.
+            Tensors in `extra` and `state` load on the CPU. A subclass of Tensor loads as a plain
+            tensor, unless it is a `Parameter` or quantized.
+
+            A module's state dict may hold functions, classes, or modules without tensors. Each is
+            saved and exported as a placeholder text. `load` puts the program's own value in its
+            place, or None.
+
+        Quantized tensors:
+            A tensor subclass is saved as the inner tensors that its `__tensor_flatten__` names,
+            and exported under names such as `weight.scale`. A wrapper of one plain tensor, such as
+            a float8 all-gather weight, is saved as that tensor. Under FSDP2, each rank copies its
+            quantized shards to host memory. They load on any number of replicas.
+
+        DTensors:
+            Only `model` and `optimizer` may hold them, with `Shard` and `Replicate` placements.
+            `blocking=False` and `mode="collective"` copy the rank's share of them. They have not
+            been tested with `mode="collective"`.
+
+        Tensors that differ between ranks:
+            To find them, each rank reads its buffers and parameters once. If you pass the
+            `DistributedOptimizer` or DDP model that keeps the ranks equal, and the trained
+            parameters and optimizer state exceed 1 MiB, those are sampled instead. The sample has
+            1024 elements of each tensor, and one of each row of the model's matrices. Plain numbers
+            in the optimizer, and replicas within a DTensor's mesh, are not compared.
+
+            Rank 0 warns if a parameter differs that training should keep equal. It also warns if
+            most parameters differ and the optimizer has no state for the others, because nothing
+            shared is then known to be trained.
+
+        ZeroRedundancyOptimizer:
+            Its checkpoint also loads into the plain optimizer. To save from one rank alone, first
+            call `consolidate_state_dict(to=rank)` on all ranks. Without that call, the save waits
+            for the other ranks until torch's timeout. The save warns if the optimizer's step counts
+            show that the consolidated state is stale; SGD has no such counts.
+
+            The first save of a consolidated state waits 5 s to learn whether the other ranks save
+            too. A rank that comes later gets a `UsageError`. So if all ranks save, do not
+            consolidate.
         """
         _check_step(step)
         steps.note_step(step)
@@ -197,6 +243,15 @@ class Checkpoints:
         node a copy of its per-rank state and DTensor shards. If a node cannot write, rank 0 warns
         and training continues.
 
+        A snapshot averages the residuals and gathers the optimizer state of `schedule="dear"`, as a
+        save does. If a part of the newest snapshot is lost, `load` takes the one before, or the
+        checkpoint. It ignores the snapshots of another `mpitrain launch`, unless their final save
+        failed: see `close`.
+
+        A node needs room for two copies of the replicated state, and up to four of its ranks' own
+        state and shards. After a change of mesh, it needs room for the new shards too. During the
+        call, a rank may also copy its shards, and up to 1 GiB of rank 0's other state.
+
         Returns:
             The path of this node's file, or None if it was not written or the snapshot is dropped.
 
@@ -242,7 +297,9 @@ class Checkpoints:
 
         `model`, `optimizer`, `scheduler`, `scaler`, `data` and `state` are as in `save`, and the
         number of ranks may differ. With `local`, a complete snapshot is loaded if it is newer. If
-        there is no checkpoint, rank 0 warns of objects that `save` would refuse.
+        there is no checkpoint, rank 0 warns of values that `save` would refuse. It looks for them
+        in modules, torch's schedulers, dicts and optimizer groups. It calls no other object's
+        `state_dict()`, because that could change the run.
 
         The random generators are restored, which replaces earlier seeds, if you pass an optimizer
         (also in `state`), a scheduler, a scaler or `data`. To use another seed, set it afterwards.
@@ -259,7 +316,43 @@ class Checkpoints:
             Damaged: If all checkpoints are damaged.
             Mismatch: If an object or the format does not match. The message says what was modified:
                 nothing, unless an object's own load logic has refused the state.
-            Unreadable: If a resource limit, a permission or an I/O error prevents reading.
+            Unreadable: If a resource limit, a permission or an I/O error prevents reading. No older
+                checkpoint is tried then, because the newest may be intact.
+
+        Changed settings:
+            `keep_settings=True` keeps the settings that the objects had at their first `load`. If
+            the saved run never called `load`, the checkpoint may not tell an edit from a value that
+            training has moved. A warning then says which value is used. Options that need more
+            state, such as `amsgrad`, cannot be added. The learning rate continues like this:
+
+            - A changed scheduler of torch is stepped from its start to the saved position.
+            - A changed function of `LambdaLR` applies, with or without `keep_settings`.
+            - A changed function of `MultiplicativeLR` continues from the saved rate. A warning
+              names the rate that the whole new schedule would have reached.
+            - Under `ReduceLROnPlateau`, the rate changes in proportion to the new initial rate.
+            - With any other scheduler, or several on one optimizer, set the rate yourself.
+
+        Modules:
+            `torch.compile` and activation checkpointing may be switched on or off between runs.
+            If you load only the model, replicas with equal weights all get the BatchNorm statistics
+            of rank 0.
+
+            A module with load hooks needs memory for a copy of its state. If its hooks skip or
+            change saved parameters, `load` puts the saved values back. Their changes to names,
+            shapes, buffers and extra state stay. Rank 0 warns in both cases, unless the module is
+            migrating from another `_version`. To fine-tune through such hooks, give the module's
+            `load_state_dict` an export.
+
+        Quantized and sharded state:
+            bitsandbytes cannot load all of its double quantization. Start from the same pretrained
+            weights as the saved run, or `load` warns.
+
+            Quantized optimizer state is rebuilt by the `__tensor_unflatten__` of its class. That
+            class must be imported, and must need only plain values. Otherwise the first step after
+            the load raises `UsageError`.
+
+            Optimizer state of another shape than its DTensor parameter loads as a plain tensor,
+            unless the optimizer already holds a DTensor there.
         """
         if keep_settings is not None and type(keep_settings) is not bool:
             raise UsageError(f"keep_settings={keep_settings!r}: give True, False or None")
@@ -301,6 +394,14 @@ class Checkpoints:
 
         A snapshot that is newer than every checkpoint is first saved as one. During an exception or
         a failing exit, in a `with`, `finally` or `except` block, the snapshots stay for a restart.
+        A normal exit of the program has the effect of this call.
+
+        If the final save of a snapshot fails, a later start on the same nodes loads the snapshot,
+        unless the site has cleared the nodes or you remove `snapshots.json`. With one or two nodes,
+        `mpitrain ckpt convert` can also copy it; with more, each node's file has holes.
+
+        After a crash, `mpitrain launch` removes the snapshots, unsaved, when its last attempt ends.
+        Later jobs remove what a killed launcher has left.
 
         Raises:
             SaveFailed: If either save fails. The snapshots then stay, also after the launch.

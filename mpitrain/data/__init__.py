@@ -75,11 +75,14 @@ class Sampler(torch.utils.data.Sampler):
         comm: A Communicator, a torch process group or "self". Default: all ranks, but under
             torchrun this process alone.
         weights: One non-negative number per sample (list, array or tensor), the same on all ranks.
-            An epoch is then `length` draws with replacement, in proportion to the weights.
+            An epoch is then `length` draws with replacement, in proportion to the weights. The
+            sampler keeps 8 bytes for each.
         chunks: The `chunks` of an `HDF5Dataset`, or the number of samples in a chunk. The shuffle
             then keeps groups of samples from one chunk together, so that fewer chunks are decoded.
+            For `ConcatDataset([a, b])`, pass `a.chunks + b.chunks`. For a `Subset`, sort its
+            indices, and pass the usual number of its samples in a chunk.
         samples_per_chunk: With `chunks`, the size of these groups. Larger groups read faster and
-            mix less; choose a divisor of `batch_size`.
+            mix less. Choose a divisor of `batch_size`: a group in two batches is decoded twice.
         drop_last: Must be True: the samples after an epoch's last full global batch are left out.
     """
 

@@ -61,6 +61,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
     dicts. Each process opens the files itself, read-only and without locks, so DataLoader workers
     of any start method can use it. Local, unless `comm` is given.
 
+    HDF5 refuses to open a file twice in one process with different flags, so call `close()` before
+    you open one of the files with h5py. Close your own `h5py.File` before training, too: an open
+    array keeps its chunk cache, which can be too small.
+
     Args:
         paths: A file, a pattern such as `"train/*.h5"`, or a list of these. The samples follow
             the order of the list; the matches of a pattern, a set or an iterator such as
@@ -72,23 +76,28 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             among themselves. All must then call this with the same files. By default each rank
             checks every file.
         stage: A directory on each node's own disk. The files are copied there, once per node, and
-            read from there. A file that cannot be copied is read in place, with a warning.
+            read from there. A file is read in place, with a warning, if the directory is unwritable
+            or shared, if less than 1 GiB (5 % of a small disk) would stay free, if its copy stalls
+            for 5 minutes, or if a key refers to other files.
         decode: True unpacks numbers by each file's netCDF (CF) attributes, such as `scale_factor`
             and `_FillValue`, with NaN for missing values. False gives the stored values. So does
             the default, but it warns if the file's own library would give others.
         keep_integers: With `decode=True`, whether unpacked integers with a fill value or valid
             range stay integers while none is missing, or are floats. Default: True.
         pad: Whether a netCDF variable that ends before its unlimited dimension is extended with
-            its fill value. Default: True, with a warning.
+            its fill value. Default: True, with a warning. A multidimensional coordinate variable
+            is measured and padded along its first axis only.
         sample_per_file: Whether each file is one sample, made of the whole arrays. About 512
             files are checked at once, and the others when they are read.
         window: Offsets such as `(0, 6)`. A sample then holds the rows `t + offset` of each key,
             along a new first axis. There is one for each row `t` for which all of them exist.
+            Offsets may be negative, repeated or unsorted. With `sample_per_file`, a file is a row.
         across_files: Whether a window may continue in the next file.
 
     Attributes:
         paths: The absolute paths of the files.
-        chunks: `(samples, samples per chunk)` of each file, for `Sampler(chunks=...)`.
+        chunks: `(samples, samples per chunk)` of each file, for `Sampler(chunks=...)`. They are
+            those of the key with the largest samples.
 
     Raises:
         UsageError: A file cannot be opened, is being written, lacks a key or a source, or differs
@@ -99,6 +108,56 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         dataset = mt.HDF5Dataset("train/*.h5", ["images", "labels"])
         image, label = dataset[0]
         ```
+
+    Types:
+        References, long doubles and big-endian arrays of variable length are refused. A key can be
+        a link or a virtual dataset. A virtual dataset keeps all its sources open. Their relative
+        paths start at its file's directory; `HDF5_VDS_PREFIX` is not supported.
+
+    Integers with decode:
+        The constructor looks for missing values in up to 64 MiB or a million rows of the first
+        file, and in as much again of the other files together. If it finds one, all samples of
+        that key are floats. One that is found later makes only its batch floats. A wrapper such as
+        `ConcatDataset` can then mix dtypes in a batch, and a worker fails with "input types can't
+        be cast". `keep_integers=False`, or a `transform` to one dtype, prevents that. Integers
+        without an attribute such as `_FillValue` keep netCDF's default fill value as a number.
+
+    Checks of the files:
+        Files are refused if they differ in sample shape, pandas columns, opaque tags, the names or
+        values of enum members, or known units and time origins, such as `K` and `degC`. Other
+        differences in `units`, `calendar` or `flag_*` get a warning, if both files have the
+        attribute. Without `decode=True`, dtype and packing must agree too, and different fill
+        values or valid ranges get a warning.
+
+        A file is refused if it is truncated, locked by a writer, or in SWMR use. A writer that was
+        killed or holds no lock may cause only a warning. Unwritten chunks get a warning, unless the
+        array has an explicit `fillvalue`. Of more than 1,024 chunks, only the first and the last
+        are checked.
+
+    Checks of the time coordinate:
+        If windows join files, the constructor reads six values at each end of each file's
+        coordinate. That is the netCDF coordinate or HDF5 dimension scale of the first axis, of the
+        first key that has one. It allows for time units, CF calendars and months.
+
+        - A gap counts as a jump above 1.4 steps. With irregular steps, it must be three times the
+          longest step.
+        - Jumps are found only with a unit of time, because other numbers may be dates such as
+          `20200131`. They are not found among files of one row with irregular steps.
+        - Dates may descend from file to file only if they also descend within the files.
+        - With `sample_per_file`, the coordinate needs units such as `hours since 2020-01-01`. It
+          may be a scalar that the `coordinates` attribute names. Among more than 512 files, a
+          missing or misplaced one can go unnoticed.
+
+    Checks of the file names:
+        The names are checked instead if the coordinate cannot prove the order. That is so if it is
+        not numeric and monotonic, if units or calendars cannot be compared, or if it has no date
+        and starts again, like the day of the year.
+
+        Neighbours whose paths differ only in numbers must ascend, in a list too. Any of the numbers
+        may count as the most significant. Dates such as `31-12-2020` or `31122020` therefore pass,
+        as do ensemble members, decimal fractions, and a month or hour that starts again. A wrong
+        order that fits one of these readings goes unnoticed. Words such as month names are not
+        compared.
     """
 
     # The defaults are for older pickles.

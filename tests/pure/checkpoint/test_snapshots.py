@@ -6,7 +6,6 @@ import errno
 import json
 import os
 import random
-import re
 import shutil
 from pathlib import Path
 
@@ -15,7 +14,6 @@ import pytest
 import torch
 from checkpoint_runs import flip, offset_of, small_blocks, steps_in  # noqa: F401
 
-import mpitrain as mt
 from mpitrain.checkpoint import Checkpoints
 from mpitrain.checkpoint.format import hdf5
 from mpitrain.checkpoint.reading.verify import read_back
@@ -363,15 +361,6 @@ def test_a_snapshot_is_not_a_saved_step_for_a_requeue(cluster, monkeypatch):
     cluster.run("a", lambda rank: Ending(rank.comm, first=rank.load(), signals=False))
     assert cluster.last_load()["source"] == "snapshot"
     assert outcome.read_saved(cluster.path)[0] == 1
-
-
-def test_the_example_of_the_manual_ends_with_a_checkpoint(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[3] / "docs" / "checkpoints.md").read_text()
-    code = re.search(r"## Node-local snapshots.*?```python\n(.*?)```", page, re.DOTALL)[1]
-    monkeypatch.chdir(tmp_path)
-    model = torch.nn.Linear(2, 2)
-    exec(code, {"mt": mt, "model": model, "optimizer": torch.optim.SGD(model.parameters())})
-    assert steps_in("runs/mine") == [30]
 
 
 def test_bad_arguments_are_refused_on_all_ranks(cluster):

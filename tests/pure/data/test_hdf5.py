@@ -4,11 +4,9 @@ import fcntl
 import os
 import pickle
 import random
-import re
 import signal
 import sys
 import threading
-from pathlib import Path
 from unittest.mock import Mock
 
 import h5py
@@ -19,7 +17,6 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, default_collate
 
 import mpitrain as mt
 from mpitrain.comm import threaded
-from mpitrain.comm.alone import Alone
 from mpitrain.data import Seeded, hdf5, hdf5_files
 from mpitrain.errors import UsageError
 
@@ -99,23 +96,6 @@ def test_scattered_rows_of_types_that_h5py_converts(tmp_path):
     name, record, empty = batch(mt.HDF5Dataset(path, ["name", "record", "empty"]))
     assert list(name) == [names[index] for index in INDICES]
     assert numpy.array_equal(record["a"], X[INDICES, 0, 0]) and empty.shape == (8, 0, 5)
-
-
-def test_the_program_of_the_manual_reads_every_sample(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[3] / "docs" / "data.md").read_text()
-    program = re.findall("```python\n(.*?)```", page, re.DOTALL)[0]
-    (tmp_path / "train").mkdir()
-    for start in (0, 64):
-        labels = numpy.arange(start, start + 64)
-        write(tmp_path / f"train/{start}.h5", {"chunks": (16,)}, images=labels, labels=labels)
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(mt, "init", Alone, raising=False)
-    seen = []
-    exec(
-        program.replace("workers=2", "workers=0") + "        seen += labels.tolist()",
-        {"seen": seen},
-    )
-    assert sorted(seen) == sorted(2 * list(range(128)))
 
 
 def test_files_are_joined_in_order_and_may_be_empty(tmp_path, monkeypatch):

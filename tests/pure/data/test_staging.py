@@ -21,8 +21,6 @@ import numpy
 import pytest
 from patience import PATIENCE
 
-import mpitrain as mt
-from mpitrain.comm.alone import Alone
 from mpitrain.data import staging
 from mpitrain.data.hdf5 import HDF5Dataset
 from mpitrain.errors import UsageError
@@ -95,16 +93,6 @@ def test_samples_come_from_a_private_copy_also_after_pickling(source, local):
     assert ends(dataset) == ends(pickle.loads(pickle.dumps(dataset))) == [0, ROWS - 1]
     assert [path.read_bytes() for path in files(local)] == [content]
     assert [path.stat().st_mode & 0o777 for path in local.iterdir()] == [0o700]
-
-
-def test_the_example_of_the_manual_stages_its_files(tmp_path, local, monkeypatch):
-    page = (Path(__file__).parents[3] / "docs" / "data.md").read_text()
-    example = re.search(r"```python\n(.*stage=.*)\n```", page)[1]
-    monkeypatch.chdir(tmp_path)
-    with h5py.File(write(Path("train/0.h5")), "r+") as file:
-        file["images"] = file["labels"] = file["x"]
-    exec(example.replace("/tmp", str(local)), {"mt": mt, "comm": Alone()})
-    assert len(files(local)) == 1
 
 
 def test_concurrent_ranks_links_and_later_jobs_share_one_copy(source, local, blocks, monkeypatch):

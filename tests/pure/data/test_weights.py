@@ -59,7 +59,7 @@ def test_frequencies_follow_the_weights():
 
 
 def test_the_example_of_the_manual_balances_the_classes():
-    page = (Path(__file__).parents[3] / "docs" / "resume.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "data.md").read_text()
     labels = (torch.arange(3200) < 32).long()
     names = {"mt": mt, "dataset": labels, "labels": labels}
     exec(re.search(r"```python\n(sampler = .*weights=.*)\n```", page)[1], names)
