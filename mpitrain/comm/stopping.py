@@ -53,11 +53,14 @@ def should_stop(comm: Any = None) -> bool:
     near. If the program then exits with 0, a batch script requeues it after a time limit or a
     warning, and ends after any other request.
 
-    The first call replaces the handlers of these signals; outside a batch job, a second signal of a
-    kind reaches the previous handler. Each call starts a 16-byte all-reduce and reads that of the
-    call before, so a request shows one call late, and a rank waits only for ranks that are a whole
-    call behind. While calls are more than 10 s apart, they are not late. In an interactive session
-    of one process, only one call returns True.
+    The first call replaces the handlers of these signals. A second signal of a kind reaches the
+    previous handler, except where one request can arrive twice: in a batch job, and for SIGTERM
+    under torchrun.
+
+    Each call starts a 16-byte all-reduce and reads that of the call before, so a request shows one
+    call late, and a rank waits only for ranks that are a whole call behind. While calls are more
+    than 10 s apart, they are not late. In an interactive session of one process, only one call
+    returns True.
 
     Pass each DataLoader with workers to `protect_workers`, unless `Sampler.batches` runs it.
 

@@ -46,7 +46,13 @@ def protect_workers(loader: Loader) -> Loader:
 
     They ignore SIGINT, SIGTERM, SIGUSR1 and SIGUSR2, and end with their rank. The start method,
     seeds and `worker_init_fn` are kept. `Sampler.batches` and the adapters for Transformers and
-    Lightning do this for their loaders.
+    Lightning do this for their loaders. `should_stop` cannot: torch has no hook for all workers.
+
+    Call it yourself for a loader inside a prefetcher or a callback, and before Fabric wraps a
+    loader. Workers that run already stay unprotected, with a warning. So does a forkserver that
+    runs already, except under `mpitrain launch`. Other child processes, such as a dataset's
+    `ffmpeg`, are not protected. torch's manager for the sharing strategy "file_system" is
+    protected if a worker starts it, and not if the rank does.
 
     Args:
         loader: A DataLoader, before its first loop or `state_dict()`. It is changed in place.

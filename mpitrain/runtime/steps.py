@@ -19,7 +19,10 @@ def note_step(step: int) -> None:
 
     The launcher stops at the second identical exception, unless it knows that the two happened at
     different steps. `Checkpoints` and the framework adapters tell it. With checkpoints of your own,
-    call this in every step, or once after loading if you use a `DistributedOptimizer`.
+    call this in every step, or once after loading if you use a `DistributedOptimizer`. With
+    `Checkpoints` and a plain optimizer, all steps between two saves count as one unless you call
+    it. Two exceptions are identical if type, message and line agree; timeouts and communication
+    errors never are.
 
     Args:
         step: The number of steps completed in the whole run.
