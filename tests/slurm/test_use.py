@@ -54,8 +54,8 @@ def test_a_spare_node_trains_instead_of_one_with_a_slow_link(slurm, tmp_path, st
 def test_a_job_is_looked_at_and_asked_from_another_node(slurm, tmp_path):
     job = slurm.submit(tmp_path, 100_000, pace=0.1, options=["--save-every=100000"])
     job.until(lambda: job.rows("step"), "to train")
-    told = slurm.ask(3, job, "status")
-    assert "running" in told and "2 started on node1, node2" in told
+    job.until(lambda: "running" in slurm.ask(3, job, "status"), "a copy of the ranks' status")
+    assert "2 started on node1, node2" in slurm.ask(3, job, "status")
     assert "parameters" in slurm.ask(3, job, "tail", "--rank", 0)
     page = r"rank {0} on node{1} \(pid \d+\), step \d+, "  # copied every 5 s
     job.until(
