@@ -1,4 +1,4 @@
-"""docs/choosing.md and the figures behind it: its cases are what the command recommends."""
+"""docs/choosing.md and the figures behind it: the page says what they show."""
 
 import csv
 import re
@@ -12,23 +12,25 @@ import pytest
 pytest.importorskip("torch")
 
 from mpitrain.cli import main  # noqa: E402
+from mpitrain.cli.perfmodel import constants  # noqa: E402
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-CASES = re.findall(
-    r"^\| `(--profile [^`]*)` \| (?:`([^`]*)`|none) \| ?([\d.]*) \|$",
-    (DOCS / "choosing.md").read_text(),
-    re.MULTILINE,
-)
+PAGE = " ".join((DOCS / "choosing.md").read_text().split())
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("case", range(3), ids=["one node", "cluster", "shared network"])
-def test_the_cases_of_the_page_are_what_the_command_recommends(case, capsys):
-    arguments, option, speedup = CASES[case]
-    assert main(["advise", *shlex.split(arguments), "--methods=common"]) == 0
-    answer = capsys.readouterr().out.split("\n\n")[0]
-    assert (option or "keep the defaults") in answer
-    assert re.findall(r"([\d.]+) times", answer) == ([speedup] if option else [])
+def test_the_calculated_shares_of_the_page_are_what_its_command_prints(capsys):
+    command = re.search(r"mpitrain (advise --ddp [^`]*)```", PAGE)[1]
+    assert main(shlex.split(command)) == 0
+    header, *rows = capsys.readouterr().out.split("\n\n")[-2].splitlines()
+    end = header.index("MB off a node") + len("MB off a node")
+    dense, *compressed = (float(row[:end].split()[-1]) for row in rows)
+    shares = " | ".join(f"{sent / dense:.2f}" for sent in compressed)
+    assert f"NCCL's ring | {shares} |" in PAGE
+
+
+def test_the_page_names_the_speedups_that_a_recommendation_needs():
+    int8, lean = (constants.METHODS[name].min_speedup for name in ("int8", "lean_diloco"))
+    assert f"`int8` must be {int8} times" in PAGE and f"`lean_diloco` at least {lean} times" in PAGE
 
 
 def measured_rows():

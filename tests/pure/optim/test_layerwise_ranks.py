@@ -1,7 +1,5 @@
 """Layer-wise optimizers on several ranks give what one process gives, and keep tensors whole."""
 
-import itertools
-import math
 import re
 from functools import partial
 from pathlib import Path
@@ -15,7 +13,7 @@ from mpitrain import compressors
 from mpitrain.comm.threaded import run
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs" / "large-batches.md").read_text()
-RECIPE, GROUPS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+GROUPS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[-1]
 SIZE, STEPS = 3, 4
 LARS = partial(mt.LARS, lr=0.3, weight_decay=0.01, trust_coefficient=0.1)
 LAMB = partial(mt.LAMB, lr=0.02, weight_decay=0.1, min_rms=0.11)  # between the two matrices
@@ -177,32 +175,10 @@ def test_a_checkpoint_keeps_the_float32_state_of_a_16_bit_model(tmp_path, make, 
     assert {value.dtype for own in saved[1].values() for value in own.values()} == {torch.float32}
 
 
-def test_the_recipe_of_the_page_warms_up_to_the_scaled_rate_and_decays():
-    """480 samples in batches of 3 x 8 are 20 steps, of which 2 warm up."""
-    factors = [1 / 3, 2 / 3, *((1 + math.cos(math.pi * step / 18)) / 2 for step in range(18))]
-    rates = iter(0.01 * 3**0.5 * factor for factor in factors)
-
-    def scheduled(params):
-        lamb = mt.LAMB(params, weight_decay=0.1)
-        lamb.register_step_pre_hook(lambda *_: lamb.param_groups[0].update(lr=next(rates)))
-        return lamb
-
-    def program(comm):
-        inputs = (batch(comm.rank, step) for step in itertools.count())
-        names = {"mt": mt, "itertools": itertools, "comm": comm, "model": network()}
-        names |= {"batches": ((x, x[:, :16].sin()) for x in inputs), "samples": 480}
-        exec(RECIPE, names | {"batch_size": 8, "loss_of": torch.nn.functional.mse_loss})
-        return values(names["model"])
-
-    expected = one_process(scheduled, [SIZE] * 20)
-    for found in run(SIZE, program):
-        assert_close(found, expected)
-
-
 def test_the_groups_of_the_page_train_the_head_with_plain_sgd():
-    body, _, head = net = network()
-    exec(GROUPS, names := {"mt": mt, "body": body, "head": head})
+    _, _, head = net = network()
+    exec(GROUPS, names := {"mt": mt, "model": net})
     loss_of(net, batch(0, 0)).backward()
     expected = head.weight - 0.1 * head.weight.grad
-    names["lars"].step()
+    names["inner"].step()
     assert_close(head.weight, expected)
