@@ -36,8 +36,9 @@ def DistributedOptimizer(
 ) -> Any:
     """Wrap `optimizer` so that it steps on the gradients of all ranks.
 
-    From the second step on, gradients are all-reduced during backward, except with Adasum or a
-    custom compressor.
+    From the second step on, gradients are all-reduced during backward, except with Adasum, a
+    custom compressor or sparse gradients. That takes up to twice the memory of the gradients.
+    `p.grad` is this rank's own gradient until `synchronize()` or `step()`.
 
     Args:
         named_parameters: (name, parameter) pairs that cover the optimizer, or None.
@@ -45,6 +46,7 @@ def DistributedOptimizer(
         op: Average or Sum of the gradients, or Adasum of each rank's parameter updates.
         gradient_predivide_factor: the part of an average's division that precedes the sum.
         num_groups: ignored, as is `groups`: gradients are always fused.
+        sparse_as_dense: make sparse gradients dense. Only SparseAdam gets sparse ones back.
     """
     try:
         check_compression(compression)

@@ -70,6 +70,13 @@ def register_compression(
     MPI unless that is mpitrain's. Memory: one more copy of the gradients. Error feedback adds two
     float32 copies of what this rank compresses. With FSDP2: only one such float32 copy.
 
+    Gradients that overflow leave no residuals. Neither do gradients that you clear without a step,
+    as in a GAN. That holds from the first optimizer step on, or with `optimizer` from the start.
+
+    On several nodes, hierarchical compression creates two more process groups. They have the
+    backend and timeout of the model's group, and last as long as the default group. Over NCCL,
+    mpitrain also opens a gloo group, so that checks for a stop do not wait for the GPU.
+
     Args:
         model: A `DistributedDataParallel` model without a communication hook, or a model after
             `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`. In a single process,
@@ -121,13 +128,16 @@ def register_synchronizer(
     All ranks must call it before the first backward, and make the same number of steps. Evaluate
     inside the result's `averaged_model()`, and call its `synchronize()` after the last step.
     DDP's buffers are broadcast when parameters are averaged, instead of in every forward.
+    Gradients that are averaged without a compressor, as with `between="nodes"`, need a copy of at
+    most two of DDP's buckets at a time.
 
     Args:
         model: A `DistributedDataParallel` model without a communication hook, or a model after
             `fully_shard`. It may be wrapped, as by Fabric or `torch.compile`. In a single process,
             any model. In an FSDP2 pipeline, this rank's stage module, or a list of them.
         optimizer: Its torch optimizer. Step hooks are added; keep using it as before. With a list,
-            such as of Muon and AdamW, a step is complete when each of them has stepped.
+            such as of Muon and AdamW, a step is complete when each of them has stepped. A save or
+            `synchronize()` completes it early.
         synchronizer: "lean_diloco", "one_bit_diloco", "local_sgd", "diloco", "sparse_loco",
             "cocod", "easgd", "gossip" or "bsp", or an object such as `LeanDiLoCo(every=8)`.
         compressor: Compresses what is sent; see `register_compression`.

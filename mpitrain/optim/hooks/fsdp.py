@@ -48,6 +48,26 @@ class FSDPState(RegisteredMethod):
     `register_compression` and `register_synchronizer` create it from their model, optimizer,
     compressor, synchronizer, scaler, replicas and buffers.
 
+    Gradients: Their exchange overlaps FSDP2's own collectives. Replicas may use different
+    parameters, and a missing gradient counts as zero. The replicas agree on that in one small
+    all-reduce per backward. A bucket that is not used in every step is sent late. A unit that runs
+    twice in one backward is sent twice, which "sign" and "dgc" refuse.
+
+    A 1-D mesh: The method replaces a hook of `set_all_reduce_hook`. `close()` installs a hook that
+    averages dense gradients between the replicas.
+
+    Checkpoints: On another mesh, or under DDP, the low-rank factors of "power_sgd" start anew.
+
+    Pipelines: Gradients are sent after this rank's last backward of a step. Each pattern in a dict
+    of compressors must match a parameter of this rank. `Checkpoints` takes several stages as a
+    `ModuleList`. With torch's checkpoints, each pipeline rank saves `stateful()` under its own key.
+    To load into other stages, use one key for all ranks instead. That needs distinct parameter
+    names in all stages, and loses the factors of "power_sgd".
+
+    Float8: A scale from torchao's `precompute_float8_dynamic_scale_for_fsdp` fits one replica only.
+    So `synchronize()`, `averaged_model()`, saves and loads drop it, and the next forward computes
+    it anew.
+
     Attributes:
         comm: The ranks that hold the same shard, one of each replica.
     """
