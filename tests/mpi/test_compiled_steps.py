@@ -3,11 +3,11 @@
 import gc
 import warnings
 from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
+from pages import apply_diff, blocks
 from torch import nn
 from torch._dynamo.backends.debugging import aot_eager
 from torch._dynamo.convert_frame import input_codes
@@ -183,15 +183,29 @@ def test_the_optimizers_step_may_be_compiled_alone(entry, method):
     assert len(compiler.graphs) <= 2  # torch starts over once, to specialize float64 scalars
 
 
-def test_the_manuals_example_compiles_its_update_once(monkeypatch):
-    page = (Path(__file__).parents[2] / "docs" / "compile.md").read_text()
-    compiler = Compiler()
-    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=compiler.compile_graph))
-    batches = torch.randn(STEPS, 2, 8, 4)
-    names = {"torch": torch, "mt": mt, "model": nn.Linear(4, 4), "batches": batches}
-    exec(page.split("```python")[1].split("```")[0], names)
+def run_example(source, monkeypatch):
+    """Run a program of compile.md for STEPS steps; return its weights and the compiler."""
+    compiler, names = Compiler(), {}
+    with monkeypatch.context() as patch:
+        patch.setattr(torch, "compile", partial(torch.compile, backend=compiler.compile_graph))
+        exec(source.replace("range(40)", f"range({STEPS})"), names)
     names["optimizer"].close()
+    return list(names["model"].parameters()), compiler
+
+
+def test_the_manuals_examples_compile_once_and_keep_the_result(monkeypatch):
+    """test_manual_ddp.py compares the uncompiled program with plain torch."""
+    whole = blocks("compile.md", "python")[0].text
+    whole = whole.replace("(adamw, model)", '(adamw, model, synchronizer="lean_diloco")')
+    expected, _ = run_example(whole.replace("@torch.compile\n", ""), monkeypatch)
+
+    weights, compiler = run_example(whole, monkeypatch)
+    assert_close(weights, expected, rtol=0, atol=ROUNDING)
     assert (compiler.count("lerp"), compiler.updates) == (1, STEPS)
+
+    by_block = apply_diff(whole, blocks("compile.md", "diff")[0].text)
+    _, compiler = run_example(by_block, monkeypatch)
+    assert compiler.count("linear") == 2
 
 
 def test_gradients_in_flight_can_be_clipped():
