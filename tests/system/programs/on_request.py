@@ -54,6 +54,7 @@ def run(path):
     if dist.is_initialized():
         dist.destroy_process_group()
     mt.shutdown()
+    vars(main).clear()  # frees its objects, and with them its claim on a checkpoint directory
     return weights
 
 
