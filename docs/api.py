@@ -7,6 +7,7 @@ for the same page with mkdocstrings' directives in place of the summaries.
 import ast
 import copy
 import re
+import textwrap
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -16,8 +17,10 @@ HEAD = """# Python API
 
 <!-- Generated from the docstrings: python docs/api.py -->
 
-`mt` is `import mpitrain as mt`. `help()` and the site (`make docs`) explain every argument and
-member. All ranks must make a *collective* call; any rank may make a *local* call alone.
+`mt` is `import mpitrain as mt`. All ranks must make a *collective* call; any rank may make a
+*local* call alone. The docstrings explain every argument and special case: read them with `help()`,
+or on this page of the site (`make docs`).
+
 Other modules are internal, but the import paths of earlier releases still work. Type checkers see
 `Any` for older parts, such as `init`, `Checkpoints` and `Sampler`, and may misjudge a collective.
 """
@@ -112,16 +115,25 @@ def signature(node: Definition) -> str:
 
 
 def summary(path: str) -> str:
-    """Return the entry of a name for api.md: its signature, source file and members."""
+    """Return the entry of a name for api.md: its source file, signature, summary and members."""
     name = path.rpartition(".")[2]
     label = f"mt.{name}" if path.count(".") == 1 else name if name in RETURNED else path
     node = find(path)
-    entry = f"- [`{label}`](../{FILES[node]})"
+    lines = [f"### [`{label}`](../{FILES[node]})", "", first_paragraph(node), ""]
     if parameters := signature(node):
-        entry += f"`{parameters}`"
-    if names := members(path):
-        entry += ": " + ", ".join(f"`.{member}`" for member in names)
-    return entry
+        lines += ["```python", wrap_call(f"{label}{parameters}"), "```", ""]
+    for member, definition in members(path).items():
+        call = "" if isinstance(definition, ast.ClassDef) else signature(definition)
+        lines.append(f"- `.{member}{call}`: {first_paragraph(definition)}")
+    return "\n".join(lines).rstrip() + "\n"
+
+
+def first_paragraph(node: Definition) -> str:
+    return " ".join((ast.get_docstring(node) or "").partition("\n\n")[0].split())
+
+
+def wrap_call(call: str) -> str:
+    return textwrap.fill(call, 100, subsequent_indent="    ", break_on_hyphens=False)
 
 
 def directive(path: str) -> str:
@@ -140,7 +152,7 @@ def render(entry: Callable[[str], str] = summary) -> str:
     """Return the page, with `entry(path)` for each name."""
     lines = [HEAD]
     for title, names in SECTIONS.items():
-        lines += [f"## {title}\n", *(entry(f"mpitrain.{name}") for name in names.split()), ""]
+        lines += [f"## {title}\n", *(entry(f"mpitrain.{name}") for name in names.split())]
     return "\n".join([*lines, TAIL])
 
 
