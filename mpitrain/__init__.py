@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from mpitrain import _compat, errors
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _HOMES and __all__
     from mpitrain.batch_norm import SyncBatchNorm
