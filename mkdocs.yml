@@ -52,37 +52,41 @@ plugins:
 nav:
   - Home: index.md
   - Start:
-      - Overview: overview.md
       - guide.md
+      - cluster.md
       - examples.md
+      - contents.md
   - Run a job:
       - launching.md
       - jobs.md
-      - stopping.md
-      - shared-runs.md
+      - containers.md
       - checkpoints.md
       - resume.md
+      - stopping.md
+      - shared-runs.md
       - data.md
       - gpus.md
       - rdma.md
+  - Communicate:
+      - collectives.md
+      - schedules.md
   - Train faster:
       - tracing.md
       - choosing.md
-      - schedules.md
-      - compile.md
-      - large-batches.md
       - compressors.md
       - local-sgd.md
       - stragglers.md
+      - large-batches.md
+      - compile.md
   - Keep your framework:
-      - from-ddp-and-horovod.md
       - ddp.md
       - fsdp.md
-      - torchtitan.md
-      - torch-distributed.md
       - transformers.md
       - lightning.md
+      - torchtitan.md
+      - torch-distributed.md
       - horovod.md
+      - from-ddp-and-horovod.md
   - Reference:
       - api.md
       - combinations.md
@@ -93,5 +97,5 @@ nav:
       - changelog.md
   - Internals:
       - how-it-works.md
-      - collectives.md
+      - algorithms.md
       - contributing.md

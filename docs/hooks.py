@@ -13,7 +13,7 @@ from mkdocs.structure.pages import Page
 
 DOCS = Path(__file__).resolve().parent
 EXTERNAL_PAGES = {
-    "overview.md": DOCS.parent / "README.md",
+    "index.md": DOCS.parent / "README.md",
     "jobs.md": DOCS.parent / "jobs" / "README.md",
     "contributing.md": DOCS.parent / "CONTRIBUTING.md",
     "changelog.md": DOCS.parent / "CHANGELOG.md",
@@ -48,7 +48,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     # In a process of its own, so that `mkdocs serve` sees changed sources.
     program = "from mpitrain.cli.describe.page import page; print(page())"
     page = subprocess.check_output([sys.executable, "-c", program], cwd=DOCS.parent, text=True)
-    files.append(File.generated(config, "collectives.md", content=page))
+    files.append(File.generated(config, "algorithms.md", content=page))
     return files
 
 

@@ -1,18 +1,9 @@
-"""The options that docs/guide.md names exist, and a released manual's loop still works."""
-
-import contextlib
-import re
-import shlex
-from pathlib import Path
+"""A released manual's loop still works."""
 
 import pytest
 from launched import Launch, mpitrain
 
-from mpitrain import cli
-from mpitrain.cli.launcher import jobs
 from mpitrain.runtime.preemption import outcome
-
-ROOT = Path(__file__).resolve().parents[2]
 
 BEFORE = """
 import sys, time
@@ -68,29 +59,3 @@ def test_a_loop_with_ending_ends_when_all_is_done_and_when_it_is_asked_to(enviro
         ended = launched.finish()
     assert ended.code == 76, ended
     assert list((tmp_path / "out").glob("step-*.h5"))
-
-
-@pytest.mark.parametrize("page", ["docs/guide.md", "jobs/README.md"])
-def test_the_options_and_verbs_of_a_page_exist(capsys, page):
-    text = re.sub(r"(?<=\S)\n(?=\S)", " ", (ROOT / page).read_text())  # a command may be wrapped
-    commands = re.findall(
-        r"(?:^    |`)(?:\.venv/bin/)?mpitrain (submit|jobs|doctor|launch)"
-        r"( [^`\n#;]*)",
-        text,
-        re.MULTILINE,
-    )
-    assert len(commands) > 5
-    helps = {}
-    for command in {command for command, _ in commands}:
-        with contextlib.suppress(SystemExit):
-            cli.main([command, "-h"])
-        helps[command] = capsys.readouterr().out
-    for command, rest in commands:
-        words = shlex.split(rest)
-        until = next(
-            (i for i, word in enumerate(words) if word.endswith((".py", "mpitrain"))), len(words)
-        )
-        for word in words[:until]:
-            assert not word.startswith("-") or word in helps[command], f"{command} {rest}"
-        if command == "jobs" and words and words[0].islower():
-            assert words[0] in jobs.VERBS

@@ -52,7 +52,7 @@ def test_every_example_is_run_or_imported_by_one_that_is():
     cases = (PROGRAMS / "hsdp_trainer_cases.py").read_text()
     sharded = re.findall(r'recipe_cases.check\("(\w+)"\)', cases)
     run = {*sharded, *RECIPES} & set(SOURCES)
-    run |= {"three_ways", "validation"}  # by test_docs.py
+    run |= {"three_ways", "validation"}  # by test_manual_ddp.py and test_manual_guide.py
     run |= {"torchtitan_method"}  # by tests/torchtitan
     imported = {name.partition(".")[0] for stem in run for name in used_names(SOURCES[stem])}
     assert not set(SOURCES) - run - imported

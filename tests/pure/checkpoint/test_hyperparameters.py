@@ -223,24 +223,25 @@ def test_a_bad_argument_is_named(store):
         store.load(keep_settings="lr")
 
 
-def test_the_recipe_of_the_guide_extends_a_finished_run(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[3] / "docs" / "guide.md").read_text()
-    code = re.search(r"### Extend a run.*?```python\n(.*?)```", page, re.DOTALL)[1]
-
+def test_a_finished_run_is_extended_at_the_rates_of_the_longer_schedule(tmp_path):
     def start(comm, epochs, rate):
-        monkeypatch.setattr("mpitrain.optim.optimizer.current", lambda: comm)
         model, sampler, rates = torch.nn.Linear(1, 1), mt.Sampler(8, 2, comm=comm), []
         loader = torch.utils.data.DataLoader(torch.ones(8, 1), batch_sampler=sampler)
+        optimizer = mt.DistributedOptimizer(
+            torch.optim.AdamW(model.parameters(), rate), model, comm
+        )
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs * len(loader))
+        parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "data": sampler}
         with mt.Checkpoints(tmp_path, comm=comm) as checkpoints:
-            exec(code, names := {"mt": mt, "torch": torch, **locals()})
+            step = checkpoints.load(**parts, keep_settings=True)
             for _ in sampler.epochs(epochs):
                 for _, x in sampler.batches(loader):
-                    rates.append(names["optimizer"].param_groups[0]["lr"])
+                    rates.append(optimizer.param_groups[0]["lr"])
                     model(x).sum().backward()
-                    names["optimizer"].step()
-                    names["scheduler"].step()
-            checkpoints.save(names["step"] + len(rates), **names["parts"])
-        assert names["optimizer"].state[model.weight]["step"] == 4 * epochs
+                    optimizer.step()
+                    scheduler.step()
+            checkpoints.save(step + len(rates), **parts)
+        assert optimizer.state[model.weight]["step"] == 4 * epochs
         return rates
 
     run(1, lambda comm: start(comm, 2, 0.1))
