@@ -51,10 +51,13 @@ def run(path):
     except SystemExit as exit:
         assert not exit.code, exit
     weights = flat_weights(vars(main).get("model"))
+    for value in vars(main).values():
+        if isinstance(value, mt.Checkpoints):
+            value.close()  # as an exit would, or a later process takes this for a second job
     if dist.is_initialized():
         dist.destroy_process_group()
     mt.shutdown()
-    vars(main).clear()  # frees its objects, and with them its claim on a checkpoint directory
+    vars(main).clear()
     return weights
 
 
