@@ -10,7 +10,15 @@ HERE = Path(__file__).resolve().parent
 
 if __name__ == "__main__":
     matplotlib.rcParams.update({"svg.hashsalt": "mpitrain", "svg.fonttype": "none"})
-    for name in ("overlap", "schedules", "methods", "time_to_loss", "shared-run", "mesh"):
+    for name in (
+        "algorithms",
+        "overlap",
+        "schedules",
+        "methods",
+        "time_to_loss",
+        "shared-run",
+        "mesh",
+    ):
         figure = runpy.run_path(str(HERE / f"{name}.py"))["draw"]()
         figure.savefig(HERE / f"{name}.svg", metadata={"Date": None, "Creator": None})
     for source in HERE.glob("*.dot"):
