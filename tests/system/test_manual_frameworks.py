@@ -78,6 +78,12 @@ def test_the_same_command_resumes_trainer_with_the_same_bits(manual):
     assert starts == [1, 2]  # the second start has not trained the first 20 steps again
 
 
+def test_lean_diloco_sends_a_hundredth_and_learns_somewhat_less(manual):
+    output = launches(manual, "transformers.md")[3].output  # its signs magnify rounding
+    assert "sent 0.01 of" in output
+    assert 0.8 < float(re.search(r"\] loss (.*)", output)[1]) < 1.1
+
+
 def test_what_the_callback_has_pruned_stays_pruned(manual):
     head = launches(manual, "transformers.md")[-1].weights[0][-64 * 64 :]
     assert (head == 0).any() and head[head != 0].abs().min() >= 0.01
