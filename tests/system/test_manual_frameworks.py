@@ -53,8 +53,8 @@ print(torch.equal(train(), uninterrupted))
 """
 
 
-def launches(manual, page):
-    return [run for run in manual.follow(page).runs if run.weights]
+def launches(page):
+    return [run for run in page.runs if run.weights]
 
 
 def distance(weights, reference):
@@ -62,7 +62,7 @@ def distance(weights, reference):
 
 
 def test_trainer_on_two_ranks_has_the_weights_of_plain_torch(manual):
-    dense, _, int8, *_ = launches(manual, "transformers.md")
+    dense, _, int8, *_ = launches(manual.follow("transformers.md"))
     model_and_data = blocks("transformers.md", "python")[0].text.partition("args = ")[0]
     expected = manual.run(model_and_data + PLAIN_TORCH).weights[0]
     assert distance(dense.weights[0], expected) < 1e-4  # Adam magnifies rounding near zero
@@ -70,7 +70,7 @@ def test_trainer_on_two_ranks_has_the_weights_of_plain_torch(manual):
 
 
 def test_the_same_command_resumes_trainer_with_the_same_bits(manual):
-    first, resumed, *_ = launches(manual, "transformers.md")
+    first, resumed, *_ = launches(manual.follow("transformers.md"))
     assert torch.equal(resumed.weights[0], first.weights[0])
     folder = manual.follow("transformers.md").folder / "runs/counting"
     states = [(folder / f"checkpoint-{n}/trainer_state.json").read_text() for n in (20, 40)]
@@ -79,13 +79,13 @@ def test_the_same_command_resumes_trainer_with_the_same_bits(manual):
 
 
 def test_lean_diloco_sends_a_hundredth_and_learns_somewhat_less(manual):
-    output = launches(manual, "transformers.md")[3].output  # its signs magnify rounding
+    output = launches(manual.follow("transformers.md"))[3].output  # its signs magnify rounding
     assert "sent 0.01 of" in output
     assert 0.8 < float(re.search(r"\] loss (.*)", output)[1]) < 1.1
 
 
 def test_what_the_callback_has_pruned_stays_pruned(manual):
-    head = launches(manual, "transformers.md")[-1].weights[0][-64 * 64 :]
+    head = launches(manual.follow("transformers.md"))[-1].weights[0][-64 * 64 :]
     assert (head == 0).any() and head[head != 0].abs().min() >= 0.01
 
 
@@ -111,7 +111,7 @@ def regression_in_plain_torch(epochs):
 
 
 def test_lightning_has_the_weights_of_plain_torch_before_and_after_a_resume(manual):
-    first, resumed, int8, *_ = launches(manual, "lightning.md")
+    first, resumed, int8, *_ = launches(manual.follow("lightning.md"))
     assert_close(first.weights[0], regression_in_plain_torch(epochs=2))
     expected = regression_in_plain_torch(epochs=3)
     assert_close(resumed.weights[0], expected)
@@ -120,5 +120,5 @@ def test_lightning_has_the_weights_of_plain_torch_before_and_after_a_resume(manu
 
 @pytest.mark.parametrize("page", ["transformers.md", "lightning.md"])
 def test_every_method_ends_with_equal_replicas(manual, page):
-    for run in launches(manual, page):
+    for run in launches(manual.follow(page)):
         assert torch.equal(*run.weights)
