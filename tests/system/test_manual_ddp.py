@@ -190,11 +190,12 @@ def test_the_ddp_page_stops_and_resumes_under_torchrun_without_mpi(environ, tmp_
     assert len(list((tmp_path / "runs/mine").glob("step-*.h5"))) == 2
 
 
-def test_a_grad_scaler_changes_no_weight(manual):
+def test_a_changing_loss_scale_changes_no_weight(manual):
     scaled = with_lines(program("ddp.md"), "state =", "state =", fragment("ddp.md", "GradScaler"))
     plain = scaled.replace(", scaler=scaler", "")
     scaled = scaled.replace("loss.backward()", "scaler.scale(loss).backward()")
-    scaled = scaled.replace("optimizer.step()", "scaler.step(optimizer); scaler.update()")
+    step = "scaler.step(optimizer); scaler.update(2.0 ** (step % 3))"
+    scaled = scaled.replace("optimizer.step()", step)
     assert_close(manual.run(scaled).weights, manual.run(plain).weights)
 
 
