@@ -9,7 +9,7 @@ import json
 import os
 import sys
 import time
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
@@ -29,6 +29,20 @@ def wait_for(request):
         assert time.monotonic() < deadline, "no further request came"
         time.sleep(0.02)
     return json.loads(request.read_text())
+
+
+@contextmanager
+def redirected(stream, path):
+    """Redirect the descriptor, because log handlers keep the stream for later programs."""
+    original = os.dup(stream.fileno())
+    with open(path, "w") as file:
+        os.dup2(file.fileno(), stream.fileno())
+    try:
+        yield
+    finally:
+        stream.flush()
+        os.dup2(original, stream.fileno())
+        os.close(original)
 
 
 def flat_weights(model):
@@ -69,10 +83,8 @@ def serve(folder, rank):
         os.chdir(request["cwd"])
         stem = f"{folder}/{number}.{rank}"
         with (
-            open(f"{stem}.out", "w") as output,
-            open(f"{stem}.err", "w") as errors,
-            redirect_stdout(output),
-            redirect_stderr(errors),
+            redirected(sys.stdout, f"{stem}.out"),
+            redirected(sys.stderr, f"{stem}.err"),
             mock.patch.dict(os.environ, MASTER_PORT=str(request["port"])),
             mock.patch.multiple(sys, argv=request["argv"], path=[request["cwd"], *sys.path]),
             strict.quiet(),
