@@ -532,10 +532,10 @@ class MPITrainStrategy(DDPStrategy):
 
     def _check_optimizers(self) -> None:
         """Raise UsageError if an optimizer whose steps the synchronizer counts was replaced."""
-        # A wrapper such as Lookahead shares the groups of an optimizer, and steps it.
-        groups = {id(each.param_groups[0]) for each in self.optimizers}
         if self._synchronized is None:
             return
+        # A wrapper such as Lookahead shares the groups of an optimizer, and steps it.
+        groups = {id(each.param_groups[0]) for each in self.optimizers}
         if any(id(each.param_groups[0]) not in groups for each in self._synchronized):
             raise UsageError(
                 f"the optimizer was replaced at step {self._trainer.global_step}, and synchronizer="

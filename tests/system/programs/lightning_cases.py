@@ -1006,6 +1006,12 @@ def replaced_optimizer():
         fit("replaced", Replacing(), DILOCO)
     assert_replicas_equal(fit("replaced int8", Replacing(), {"compressor": "int8"}).model)
 
+    class WithoutOptimizer(Module):
+        def configure_optimizers(self):
+            return None
+
+    fit("no optimizer", WithoutOptimizer(), {})
+
 
 def devices():
     assert_close(fit("devices", Module(), DILOCO, devices="auto").model, diloco_reference())
