@@ -72,6 +72,8 @@ class _ParameterCheck:
 
     def compare_if_due(self, parts: Coordinator, every: int) -> None:
         """Call it after each step. Within a round of local steps, it waits for the round's end."""
+        if parts.strategy.rounds.uneven:
+            return  # the other ranks do not make this step, so their count would differ
         self._unchecked_steps += 1
         if 0 < every <= self._unchecked_steps and parts.strategy.rounds.level:
             self._unchecked_steps = 0

@@ -600,6 +600,28 @@ def test_bits_are_compared_when_all_have_one_model(monkeypatch):
     assert run(2, lambda comm: list(program(comm))) == [[4, 8]] * 2  # not within a round, at 3
 
 
+@pytest.mark.parametrize("check_every", [2, 5])
+def test_all_ranks_compare_bits_in_the_same_step_after_uneven_inputs(check_every):
+    def program(comm):
+        net, local = network(), mt.LocalSGD(every=2)
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, check_every=check_every, synchronizer=local
+        )
+
+        def train(steps):
+            for step in range(steps):
+                opt.zero_grad()
+                loss_of(net, batch(comm.rank, step)).backward()
+                opt.step()
+
+        with opt.join():
+            train(1 + 3 * comm.rank)
+        train(8)
+        return net[0].weight
+
+    assert torch.equal(*run(2, program))
+
+
 def test_equal_replicas_are_not_broadcast_after_synchronize():
     def program(comm):
         net = network()
