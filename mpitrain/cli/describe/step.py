@@ -128,7 +128,7 @@ def table(profile, rows, chosen):
     gradients = len(profile.gradients()[0])
     lines = [f"{profile.name}: {gradients} gradients, {profile.nbytes / 1e6:.1f} MB, forward "
              f"{1e3 * profile.forward:.1f} ms, backward {1e3 * profile.backward:.1f} ms",
-             f"on {chosen.machine}, {chosen.per_node} ranks per node; ms per step, scaling "
+             f"on {chosen.machine}, {_ranks_per_node(chosen)}; ms per step, scaling "
              "efficiency, buckets; * marks the fastest", "",
              f"{'ranks':>6}" + "".join(f"{name:>24}" for name in chosen.schedules)]
     for size, steps in rows.items():
@@ -156,4 +156,8 @@ def draw(profile, rows, chosen):
     finish(figure, chosen.plot, "Efficiency: the time of a step on one rank over that on N ranks; "
            f"100 % if communication were free. A step computes for {1e3 * alone:.0f} ms and has "
            f"{profile.nbytes / 1e6:.0f} MB of gradients. Network: {chosen.machine}, "
-           f"{chosen.per_node} ranks per node")
+           f"{_ranks_per_node(chosen)}")
+
+
+def _ranks_per_node(chosen):
+    return "1 rank per node" if chosen.per_node == 1 else f"{chosen.per_node} ranks per node"
