@@ -332,7 +332,7 @@ class Checkpoints:
             - Under `ReduceLROnPlateau`, the rate changes in proportion to the new initial rate.
             - With any other scheduler, or several on one optimizer, set the rate yourself.
 
-        Modules:
+        Compiled models and load hooks:
             `torch.compile` and activation checkpointing may be switched on or off between runs.
             If you load only the model, replicas with equal weights all get the BatchNorm statistics
             of rank 0.
