@@ -77,6 +77,5 @@ def test_the_gpu_program_has_the_weights_of_plain_torch_on_cpus(manual):
     torch.testing.assert_close(run.weights, [expected, expected])
 
 
-@pytest.mark.rare  # its forkserver imports torch four times
 def test_the_programs_of_the_rdma_page_print_what_it_shows(manual):
     assert len(manual.follow("rdma.md").runs) == 2

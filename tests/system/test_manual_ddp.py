@@ -18,7 +18,6 @@ import mpitrain as mt
 from mpitrain.comm.communicator import Communicator
 
 pytestmark = pytest.mark.long
-MIGRATION = "from-ddp-and-horovod.md"
 STEPS = 40
 RANKS = range(2)
 LOCAL_SGD = '"lean_diloco"', "mt.LocalSGD(every=4)"  # whose result plain torch can compute
@@ -249,7 +248,7 @@ def test_the_horovod_program_trains_and_clips_like_plain_torch(manual):
 
 
 def test_both_programs_and_both_ports_train_like_plain_torch(manual):
-    page = manual.follow(MIGRATION)
+    page = manual.follow("from-ddp-and-horovod.md")
     model, dataset = runpy.run_path(str(page.folder / "task.py"))["make_task"]()
     order = DistributedSampler(dataset, 1, 0)
     for epoch in range(3):
@@ -263,7 +262,7 @@ def test_both_programs_and_both_ports_train_like_plain_torch(manual):
 
 
 def test_converted_batch_norm_normalizes_like_one_process(manual):
-    printed = re.findall(r"-?\d\.\d+", manual.follow(MIGRATION).runs[4].output)
+    printed = re.findall(r"-?\d\.\d+", manual.follow("from-ddp-and-horovod.md").runs[4].output)
     expected = torch.nn.BatchNorm1d(1)(torch.arange(4.0).view(4, 1)).flatten()
     assert list(map(float, printed)) == pytest.approx(expected.tolist(), abs=0.005)
 
@@ -283,13 +282,14 @@ def test_the_gan_trains_like_one_process(manual):
         softplus(-discriminator(fake)).mean().backward()
         g_optimizer.step()
 
-    source = (manual.follow(MIGRATION).folder / "gan.py").read_text()
+    source = (manual.follow("from-ddp-and-horovod.md").folder / "gan.py").read_text()
     run = manual.run(f"{source}model = torch.nn.ModuleList([generator, discriminator])")
     assert_trained(run, flat(torch.nn.ModuleList(both)))
 
 
 def test_the_names_of_the_table_exist():
-    table = (DOCS / MIGRATION).read_text().partition("## Equivalents")[2].partition("\n## ")[0]
+    page = (DOCS / "from-ddp-and-horovod.md").read_text()
+    table = page.partition("## Equivalents")[2].partition("\n## ")[0]
     ours = " ".join(row.split("|")[3] for row in table.splitlines() if row.startswith("| "))
     assert "optimizer.no_sync" in ours
     for name in set(re.findall(r"\bmt\.(\w+)", ours)):
@@ -317,18 +317,30 @@ def test_the_three_ways_print_the_same_losses(manual):
 # -- compile.md, and Accelerate ------------------------------------------------------------------
 
 
-def test_the_step_to_compile_trains_like_plain_torch(manual):
-    """Inductor is too slow for CI. test_compiled_steps.py shows that compiling changes nothing."""
-    model = new_model()
+def plain_adamw(model):
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=STEPS)
     for pair in batches():
         take_step(model, [optimizer, scheduler], torch.cat(pair))
+    return flat(model)
 
+
+def test_the_step_to_compile_trains_like_plain_torch(manual):
+    """Inductor is too slow for CI. test_compiled_steps.py shows that compiling changes nothing."""
     run = manual.run(program("compile.md").replace("@torch.compile\n", ""))
-    assert_trained(run, flat(model))
+    assert_trained(run, plain_adamw(new_model()))
     ((_, shown),) = blocks("compile.md", "console")[0].commands()
     assert shows(shown, run.output)
+
+
+def test_the_compiled_blocks_train_like_plain_torch(manual):
+    source = program("compile.md", edits=1).replace("compile()", 'compile(backend="eager")')
+    assert_trained(manual.run(source), plain_adamw(new_model().append(torch.nn.Tanh())))
+
+
+@pytest.mark.rare
+def test_the_step_trains_like_plain_torch_with_inductor(manual):
+    assert_trained(manual.follow("compile.md").runs[0], plain_adamw(new_model()))
 
 
 @pytest.mark.frameworks
