@@ -76,9 +76,18 @@ class _ParameterCheck:
             return  # the other ranks do not make this step, so their count would differ
         self._unchecked_steps += 1
         if 0 < every <= self._unchecked_steps and parts.strategy.rounds.level:
-            self._unchecked_steps = 0
-            gradients = parts.gradients
-            replicas.compare(replicas.bits(gradients.names, gradients.params), self._comm)
+            self._compare(parts)
+
+    def compare_after_join(self, parts: Coordinator, every: int) -> None:
+        """Make up for the comparisons that local steps have left out within `join`."""
+        rounds = parts.strategy.rounds
+        if every and rounds.local and rounds.level and not rounds.uneven:
+            self._compare(parts)
+
+    def _compare(self, parts: Coordinator) -> None:
+        self._unchecked_steps = 0
+        gradients = parts.gradients
+        replicas.compare(replicas.bits(gradients.names, gradients.params), self._comm)
 
 
 class _EmptyStateDict(NamedTuple):
@@ -119,6 +128,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             `LocalSGD(every=16)`, synchronize less strictly or send less; `p.grad` can be local.
         shard_state: With "dear", False keeps the whole optimizer state on every rank.
         check_every: Compare all parameters bitwise between ranks every so many steps; 0 for never.
+            With local steps, the comparison waits for the end of the round, or of a `join` block.
         buffers: How persistent buffers stay equal: "broadcast" from rank 0 as in DDP, "mean" for
             floating-point ones, or "local". This happens at the end of backward, or in `step`
             for a buffer that another backward still needs.
@@ -375,6 +385,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         try:
             with parts.joining.context(divide, actions):
                 yield
+            self._parameter_check.compare_after_join(parts, every=self.check_every)
         finally:
             self._in_join = was_in_join
             parts.strategy.exit_check.clear()  # the end of the block ends the round

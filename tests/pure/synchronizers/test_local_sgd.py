@@ -622,6 +622,29 @@ def test_all_ranks_compare_bits_in_the_same_step_after_uneven_inputs(check_every
     assert torch.equal(*run(2, program))
 
 
+def test_bits_are_compared_at_the_end_of_a_join(monkeypatch):
+    def program(comm):
+        net, local = network(), mt.LocalSGD(every=2)
+        opt = mt.DistributedOptimizer(
+            sgd(net.parameters()), net, comm, check_every=2, synchronizer=local
+        )
+        with opt.join():
+            for step in range(2 + comm.rank):
+                opt.zero_grad()
+                loss_of(net, batch(comm.rank, step)).backward()
+                opt.step()
+            compared.pop(net[0].weight, None)
+        return net[0].weight in compared
+
+    def recorded(names, params):
+        compared.update(dict.fromkeys(params, True))
+        return bits(names, params)
+
+    compared, bits = {}, replicas.bits
+    monkeypatch.setattr(replicas, "bits", recorded)
+    assert run(3, program) == [True] * 3
+
+
 def test_equal_replicas_are_not_broadcast_after_synchronize():
     def program(comm):
         net = network()
