@@ -88,7 +88,7 @@ def check_code(ranks):
     odd = _odd({r.rank: r.code for r in ranks})
     return ("FAIL", f"mpitrain's own sources differ: {odd}", "install mpitrain once, where all "
             "nodes see it, or again on the nodes that have an older copy") if odd else (
-        "PASS", f"all ranks have the same sources of mpitrain ({ranks[0].code})", "")
+        "PASS", ranks[0].code, "")
 
 
 def check_mpi(ranks):

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field
 
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.doctor import installation, libraries, pointers
-from mpitrain.cli.doctor.finding import Finding, count_verdicts, summarize
+from mpitrain.cli.doctor.finding import Finding, count_verdicts, for_scripts, summarize
 from mpitrain.cli.launcher.ranks import in_ranks
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
@@ -82,9 +82,9 @@ class Facts:
     h5py: str = ""
     h5py_error: str = ""
     memlock: str = ""         # why the limit on locked memory is too low
-    has_rdma: bool = False    # whether an RDMA port is active
     missing: list = field(default_factory=list)   # private names, with the features that need them
     untested: list = field(default_factory=list)  # versions of torch and the frameworks
+    has_rdma: bool = False    # whether an RDMA port is active
 
 
 def gather():
@@ -363,6 +363,7 @@ def check_job(arguments):
 def tell(facts, findings, as_json, width=14, **more):
     """Print the findings and their summary, for people or as JSON with the facts and `more`."""
     if as_json:
+        findings = for_scripts(findings)
         report = {"facts": facts, "findings": [finding._asdict() for finding in findings], **more}
         print(json.dumps(report | {"summary": count_verdicts(findings)}, indent=1))
     else:

@@ -1,6 +1,7 @@
 """Each check across ranks is shown to fail on a staged fault, and to pass without one."""
 
 import dataclasses
+import json
 import os
 import queue
 import subprocess
@@ -12,6 +13,7 @@ import pytest
 from patience import PATIENCE
 
 from mpitrain.cli.doctor import checks, facts, links
+from mpitrain.cli.doctor.main import tell
 from mpitrain.cli.preflight import link
 from mpitrain.utils import rdma
 
@@ -317,6 +319,13 @@ def test_a_check_that_has_nothing_to_measure_is_skipped():
     one_node = with_all(ports={}, link=0.0, traffic=None)[:2]
     skipped = [x.check for x in checks.examine(one_node) if x.verdict == "SKIP"]
     assert skipped == ["clock", "ports", "links", "transport"]
+
+
+def test_a_script_finds_that_a_single_node_passes_every_check(capsys):
+    one_node = with_all(ports={}, link=0.0, traffic=None)[:2]
+    tell({}, checks.examine(one_node)[1:], as_json=True)  # `world` expects all four ranks
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    assert {finding["verdict"] for finding in findings} == {"PASS"}
 
 
 def test_clocks_that_agree_are_described_by_their_largest_distance():
