@@ -49,9 +49,8 @@ HELP = {
     "(default: unlimited)",
     "--slow": "make one rank a straggler that computes this many times as long; times are then "
     "for as many batches as there are ranks",
-    "--methods": "common, all, or a list such as 'int8,local_sgd(every=16)+int8'; each also shows "
-    f"the schedules and every number of ranks (default: {GUIDE_METHODS}; with --slow also "
-    f"{STRAGGLER_METHODS[1:]})",
+    "--methods": "common, all, or a list such as 'int8,local_sgd(every=16)+int8' (default: common, "
+    f"but the table shows only what is recommended, and {GUIDE_METHODS})",
     "--encode GB/S": "encoding speed of a core: `here` to measure it, or the column `all` of "
     "mpitrain bench codes --methods bf16, which scales all methods (default: a reference CPU)",
 }
@@ -66,25 +65,37 @@ def main(argv: list[str]) -> int:
     if args.methods and len(results) > 1:
         lines += scaling_table(results)
     size = args.sizes[-1]
-    shared_links = 1 < args.per_node < size
-    at_best = instant[size] if note else None
-    lines += detail_table(size, results[size], shared_links, bool(args.methods), at_best)
+    rows = results[size]
+    at_best = instant[size] if note else []
     if not args.methods:
-        lines.append("For the schedules and more methods, add --methods common.")
+        shown = short_list(results, instant)
+        rows = [row for row in rows if row.arguments in shown]
+        at_best = [row for row in at_best if row.arguments in shown]
+    shared_links = 1 < args.per_node < size
+    lines += detail_table(size, rows, shared_links, bool(args.methods), at_best)
+    if not args.methods:
+        lines.append("To see all methods that were compared, add --methods common.")
     print("\n".join(lines))
     return 0
+
+
+def short_list(results: Results, instant: Results) -> set[str]:
+    """Return the arguments of dense training, the guide's methods, and every recommendation."""
+    shown = set(map(ranking.as_arguments, method_spec.split(GUIDE_METHODS)))
+    for rows in (*results.values(), *instant.values()):
+        shown |= {rows[0].arguments, ranking.best(rows).arguments}
+    return shown
 
 
 def predict(args: Namespace, speeds: calibration.Speeds) -> Results:
     """Return the rows that `args` asks for, for each number of ranks."""
     host = network.Host(args.cores, speeds.cpu_per_byte, constants.POLLING_LOAD, 1e9 * speeds.copy)
     host = host._replace(cpu_per_message=constants.CPU_PER_MESSAGE)
-    schedules = list(constants.SCHEDULES) if args.methods else ["wait_free"]
     results = {}
     for size in args.sizes:
         cluster = network.make_cluster(args.network, size, args.per_node, host)
         rows = predict_rows(
-            args.step, args.options, cluster, speeds, args.slow, args.ddp_bucket_bytes, schedules
+            args.step, args.options, cluster, speeds, args.slow, args.ddp_bucket_bytes
         )
         results[size] = rows if names_methods(args) else only_usual_synchronizers(rows, args)
     return results
@@ -150,9 +161,7 @@ def list_methods(args: Namespace) -> list[str]:
         return list(constants.METHODS)
     if names_methods(args):
         return method_spec.split(args.methods)
-    methods = GUIDE_METHODS
-    if args.methods == COMMON:
-        methods = METHODS + NODE_METHODS * (args.per_node > 1)
+    methods = METHODS + NODE_METHODS * (args.per_node > 1)
     return method_spec.split(methods + STRAGGLER_METHODS * (args.slow > 1))
 
 

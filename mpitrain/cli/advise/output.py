@@ -42,7 +42,7 @@ def _recommendation(low: int, high: int, rows: list[Prediction]) -> list[str]:
     if chosen is dense:
         keep = "plain DDP" if ddp else "the defaults"
         waiting = f"{step}, of which {100 * dense.waiting:.0f} % is waiting."
-        return [f"{where}, keep {keep}: no method below gains enough.", waiting]
+        return [f"{where}, keep {keep}: no method gains enough.", waiting]
     speedup = dense.seconds / chosen.seconds
     lines = [
         f"{where}, use:",

@@ -43,9 +43,8 @@ def predict_rows(
     speeds: Speeds = REFERENCE_SPEEDS,
     slow: float = 1.0,
     ddp_bucket_bytes: int = 0,
-    schedules: Sequence[str] = tuple(constants.SCHEDULES),
 ) -> list[Prediction]:
-    """Return a Prediction for each of `schedules`, wait_free first, and then for each method.
+    """Return a Prediction for each schedule, wait_free first, and then for each method.
 
     With `ddp_bucket_bytes`, DDP assigns the buckets and is the only schedule.
     """
@@ -72,7 +71,7 @@ def predict_rows(
         gain = ranks / node.size * node_seconds / seconds
         rows.append(row._replace(worth=ranks, gain=gain if cluster.size > node.size else inf))
 
-    for name in schedules:
+    for name in constants.SCHEDULES:
         if ends is None or name == "wait_free":
             label = DDP_BASELINE if ends else f'schedule="{name}"'
             figures = constants.SCHEDULES[name]

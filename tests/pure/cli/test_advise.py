@@ -326,13 +326,24 @@ def test_the_answer_precedes_the_assumptions_and_the_methods_of_the_guide(tmp_pa
     ]
 
 
+@pytest.mark.parametrize(
+    "gigabits, arguments", [(25, 'schedule="dear"'), (10, 'compressor="bf16"')]
+)
+def test_the_short_table_does_not_change_the_answer(gigabits, arguments, capsys):
+    words = "--profile=bert_base", f"--links={gigabits} Gbit/s, 20 us", "--ranks=8"
+    answer, *_, table, _ = advise(capsys, *words)
+    assert answer == advise(capsys, *words, "--methods=common")[0]
+    (recommended,) = (name for name, cells in rows_of(table).items() if "*" in cells[0])
+    assert arguments in answer and arguments in recommended
+
+
 def test_common_adds_the_schedules_the_other_methods_and_every_number_of_ranks(capsys):
     *_, scaling, table, _ = advise(capsys, "--profile=six", "--ranks=2..4", "--methods=common")
     assert scaling.splitlines()[0].split()[-2:] == ["2", "4"]
     assert {'schedule="dear"', *map(as_arguments, METHODS.split(","))} < rows_of(table).keys()
 
 
-@pytest.mark.parametrize("gigabits, changes", [(1, True), (5, False)])
+@pytest.mark.parametrize("gigabits, changes", [(5, True), (2, False)])
 def test_a_gpu_profile_is_told_whether_faster_encoding_changes_the_answer(
     gigabits, changes, capsys
 ):
@@ -344,8 +355,8 @@ def test_a_gpu_profile_is_told_whether_faster_encoding_changes_the_answer(
     assert (answer.split("A step")[0] != fast_answer.split("A step")[0]) == changes
     assert ("would change" in note) == changes
     assert not changes or fast_answer.splitlines()[1] in note
-    at_best = [float(cells[1]) for cells in rows_of(table).values()]
-    fast = [float(cells[0].rstrip("*")) for cells in rows_of(fast_table).values()]
+    fast = {name: float(cells[0].rstrip("*")) for name, cells in rows_of(fast_table).items()}
+    at_best = {name: float(rows_of(table)[name][1]) for name in fast}
     assert at_best == pytest.approx(fast, rel=0.02)  # their buckets may differ
 
 
