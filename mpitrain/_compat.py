@@ -394,6 +394,7 @@ RENAMED = {
     "MAX_PLACEMENTS=cli.doctor.nested_launch:MAX_PLACEMENTS "
     "placements=cli.doctor.nested_launch:placements",
     "reports.curve": "STEEP=LOG_RATIO",
+    "reports.report": "time_of_steps=cli.reports.step_table:describe",
     # comm
     "chooser": "Chooser=AlgorithmSelector",
     "differentiable": "barred=non_differentiable follows=needs_grad",

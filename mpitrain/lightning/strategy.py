@@ -35,7 +35,7 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from mpitrain import config
+from mpitrain import config, trace
 from mpitrain.checkpoint.contents import modules, rng
 from mpitrain.checkpoint.experiment import check_name, note_requeue, note_result
 from mpitrain.checkpoint.storage import fence
@@ -697,6 +697,8 @@ class MPITrainStrategy(DDPStrategy):
         if self.is_global_zero:
             fence.check(f"save {filepath}")
         super().save_checkpoint(checkpoint, filepath, storage_options)
+        if "state_dict" in checkpoint:  # otherwise a program saves data of its own
+            trace.add("checkpoint", self._save_began, time.monotonic())
         if is_resumable and self.is_global_zero:
             self._note_save(str(filepath))
 

@@ -31,6 +31,7 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 from transformers.trainer_utils import SaveStrategy, TrainOutput
 
+from mpitrain import trace
 from mpitrain.checkpoint.contents import rng
 from mpitrain.checkpoint.experiment import note_requeue
 from mpitrain.comm.replicas import average_differing
@@ -78,6 +79,7 @@ class Callback(TrainerCallback):
         self._metrics_due = 0  # calls of on_evaluate that may still bring the best model's metric
         self._saved_at = -1  # the step
         self._save_began = 0.0  # includes an evaluation before the save, as a stop would
+        self._writing_began = 0.0  # after that evaluation
         self._evaluation = ExitStack()  # holds the replicas' mean in the model
         self._overrides = ExitStack()  # undoes `_override`
         self._generators: Any = None  # as they were before the evaluation that is going on
@@ -284,6 +286,7 @@ class Callback(TrainerCallback):
     def on_evaluate(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
         if self._monitor is None:  # an evaluation outside training
             return
+        self._writing_began = time.monotonic()
         if self._generators is not None:
             rng.restore(self._generators)
         if args.save_strategy == "best":
@@ -295,6 +298,7 @@ class Callback(TrainerCallback):
 
     def on_save(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
         self._complete_save(args, state.global_step)
+        trace.add("checkpoint", self._writing_began, time.monotonic())
         self._note_save(args, state.global_step)
         # Exit here: the end of train() may load the best model and delete this checkpoint.
         if self._exits_on_save and not control.should_training_stop:
@@ -320,7 +324,7 @@ class Callback(TrainerCallback):
     def _prepare(self, args: Any, state: TrainerState, control: Any, exits: bool) -> None:
         """Get ready for what follows a step or an epoch."""
         self._overrides.close()
-        self._save_began = time.monotonic()
+        self._save_began = self._writing_began = time.monotonic()
         self._log_due = control.should_log
         self._unsaved = None
         self.stopped_by_loop = control.should_training_stop

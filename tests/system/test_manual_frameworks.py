@@ -11,6 +11,8 @@ from torch.nn.utils import parameters_to_vector
 from torch.testing import assert_close
 from torch.utils.data import DistributedSampler
 
+from mpitrain import cli
+
 pytestmark = [pytest.mark.long, pytest.mark.frameworks]
 
 # In ranks that have Transformers imported already. Each trains the whole batch by itself.
@@ -122,3 +124,21 @@ def test_lightning_has_the_weights_of_plain_torch_before_and_after_a_resume(manu
 def test_every_method_ends_with_equal_replicas(manual, page):
     for run in launches(manual.follow(page)):
         assert torch.equal(*run.weights)
+
+
+TRACED = """
+import os
+from mpitrain import trace
+
+trace.start("trace", int(os.environ["RANK"]), 2)
+{program}
+trace.stop()
+"""
+
+
+@pytest.mark.parametrize("page", ["transformers.md", "lightning.md"])
+def test_the_report_counts_the_saves_of_the_framework(manual, page, capsys):
+    folder = manual.new_folder()
+    manual.run(TRACED.format(program=blocks(page, "python")[0].text), folder)
+    assert cli.main(["report", str(folder)]) == 0
+    assert "\n2 saves took " in capsys.readouterr().out

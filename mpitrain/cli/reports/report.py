@@ -25,10 +25,11 @@ from mpitrain.cli.reports.traffic import traffic
 from mpitrain.errors import UsageError
 from mpitrain.executors.watchdog import arrivals
 from mpitrain.runtime import records
-from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption import lifecycle, outcome
 from mpitrain.runtime.progress import duration, metric
 from mpitrain.utils.traffic import Traffic, megabytes
 
+SHOWN = 6   # rows of traffic, at most
 LEAST_SHARE = 0.01  # of the bytes, for a row of traffic
 TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are no results
 VERDICTS = {outcome.STOP: "stopped", outcome.REQUEUE: "to be requeued", outcome.FAILED: "failed"}
@@ -203,7 +204,7 @@ def moved(ranks):
     rows = [(names.get(one.lane, one.lane.removeprefix("world ")), one.collective, one.link,
              one.algorithm.replace(" through slots", ""), one.operations, megabytes(one.nbytes, 2),
              _rate(one.nbytes, one.seconds))
-            for one in found if one.nbytes >= LEAST_SHARE * total]
+            for one in found[:SHOWN] if one.nbytes >= LEAST_SHARE * total]
     head = "channel", "collective", "through", "algorithm", "calls", "MB", "GB/s"
     return ["", f"traced communication of rank {ranks[0].rank}",
             format_table([head, *rows], "<<<<")]
@@ -266,6 +267,8 @@ def ending(rows, run_dir, started=0):
     is_stale = left is not None and started > _modified(Path(run_dir, outcome.OUTCOME))
     if is_stale:  # a launch with another run directory has continued the run
         left, failures = None, []
+    if left is not None and left.verdict == outcome.STOP and left.why == lifecycle.STOPPING:
+        return ["", "ended: stopped on request"], False
     if left is not None and left.verdict != outcome.DONE:
         return ["", f"ended: {VERDICTS[left.verdict]}" + f"; {left.why}" * bool(left.why)], False
     if failures:

@@ -274,7 +274,7 @@ def test_the_verdict_of_an_earlier_launch_is_not_taken_for_the_end_of_the_run(tm
     outcome.write(tmp_path, outcome.Outcome(outcome.STOP, "asked to stop"))
     os.utime(tmp_path / "outcome", (time.time() - 50,) * 2)
     report.main([str(tmp_path)])
-    assert "ended: stopped; asked to stop" in capsys.readouterr().out
+    assert "ended: stopped on request" in capsys.readouterr().out
     lines_of(tmp_path / "metrics.jsonl", [{**STEP, "time": time.time()}])
     report.main([str(tmp_path)])
     assert "ended" not in capsys.readouterr().out
