@@ -1,4 +1,4 @@
-"""The programs of jobs/ train on GPUs. They share one launch of example_cases.py.
+"""The programs of jobs/ and of two pages train on GPUs. They share one launch of example_cases.py.
 
 test_device_backend.py runs train_text.py.
 """
@@ -14,12 +14,14 @@ from unittest import mock
 
 import pytest
 import torch
+from pages import blocks
 
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = ROOT / "jobs" / "examples"
 BACKENDS = {  # of torch.distributed. The programs that do not start MPI come first.
     "ddp_loop": "nccl",
     "muon_diloco": "nccl",
+    "cluster": "nccl",
     "fsdp2": "nccl",
     "hsdp_dcp": "nccl",
     "lightning_trainer": "nccl",
@@ -33,12 +35,15 @@ BACKENDS = {  # of torch.distributed. The programs that do not start MPI come fi
     "fabric_loop": "nccl",
     "three_ways": "gloo",
     "loop": None,
+    "guide": None,
     "validation": None,
     "custom_compressor": None,
     "tensorboard_logging": None,
 }
 SHARDED = {"fsdp2", "hsdp_dcp", "lightning_hsdp"}
+PAGES = "cluster", "guide"  # whose first program is run
 ARGUMENTS = {
+    "cluster": "--steps=2 --out=runs/cluster",
     "peft_lora": "notes.txt",
     "trl_sft": "notes.txt",
     "finetune": "tiny --data=notes.txt --context=16 --steps=2 --compressor=int8",
@@ -46,6 +51,7 @@ ARGUMENTS = {
 SHORTER = {  # file: the text to replace, and its replacement
     "task.py": ("randn(512,", "randn(64,"),
     "loop.py": ("128_000", "64"),
+    "guide.py": ("randn(1280,", "randn(64,"),
     "validation.py": ("randn(1000,", "randn(100,"),
     "hsdp_dcp.py": ("step < 16", "step < 8"),
     "peft_lora.py": ("distilbert/distilgpt2", "tiny"),
@@ -63,6 +69,8 @@ def write_programs(folder):
 
     for file in (*EXAMPLES.glob("*.*"), *EXAMPLES.parent.glob("*.py")):
         shutil.copy(file, folder)
+    for page in PAGES:
+        (folder / f"{page}.py").write_text(blocks(f"{page}.md", "python")[0].text)
     for name, (old, new) in SHORTER.items():
         source = (folder / name).read_text()
         assert old in source, name
