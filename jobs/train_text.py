@@ -282,7 +282,7 @@ def introduce(progress, args, comm, model, text, told, out, first):
                     command=command_line(args, comm.size, out))
     where = f"resuming from step {first} in {out}" if first else f"writing to {out}"
     progress.say(f"{parameters:,} parameters, {len(text):,} bytes of text, "
-                 f"{comm.size} ranks on {comm.node_count} nodes, "
+                 f"{comm.size} ranks on {comm.node_count} node{'s' * (comm.node_count > 1)}, "
                  f"{tokens(args, comm):,} tokens a step; {where}")
 
 

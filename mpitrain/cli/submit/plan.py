@@ -123,7 +123,8 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
     if not re.fullmatch(r"[A-Za-z0-9][\w.-]*", run.name):
         raise UsageError(f"name={run.name!r}: it becomes part of paths; give letters and digits")
     if array and (site.scheduler != "slurm" or kind != "train"):
-        raise UsageError(f"--array={array}: only of training jobs under Slurm")
+        raise UsageError(f"--array={array} needs a training job under Slurm; to run one task, "
+                         "leave it out, and write a number in place of {task}")
     with_places = [*run.program, run.run_dir, run.stage_env]
     if not array and any("{task}" in str(word) for word in with_places):
         raise UsageError("the program's {task} is a task of an array: give --array, as 0-9")

@@ -191,7 +191,7 @@ def test_where_slurm_would_read_another_time_it_is_said_what_is_meant(capsys):
         (["--site", "lumi", "--kind", "trian"], "did you mean 'train'"),
         (["--site", "lumi", "--chain", "0"], "--chain=0"),
         (["--site", "lumi", "--array", "1..3"], "--array='1..3': give tasks, as 0-9"),
-        (["--site", "polaris", "--array", "1-3"], "only of training jobs under Slurm"),
+        (["--site", "polaris", "--array", "1-3"], "needs a training job under Slurm"),
     ],
 )
 def test_a_mistake_is_named_with_the_nearest_right_word(words, said):
