@@ -30,6 +30,7 @@ model = Model().to(comm.device)  # this rank's GPU, or else the CPU
 optimizer = mt.DistributedOptimizer(torch.optim.AdamW(model.parameters()), model)
 sampler = mt.Sampler(len(dataset), batch_size=64 // comm.size)
 loader = DataLoader(dataset, batch_sampler=sampler)
+torch.manual_seed(1 + comm.rank)  # each rank has its own dropout and augmentation
 checkpoints = mt.Checkpoints("runs/mine")
 step = checkpoints.load(model=model, optimizer=optimizer, data=sampler)
 if comm.rank == 0:

@@ -317,7 +317,7 @@ def train_on_files(folder, **options):
 
 def test_training_and_validation_from_files_are_those_of_plain_torch(manual):
     page = manual.follow("data.md")
-    _, trained, validated, _ = page.runs
+    _, trained, validated, *_ = page.runs
     model = train_on_files(page.folder)
     assert_weights(trained.weights[0], flat(model))
     expected = loss_of(model, read(page.folder, "valid")).item()

@@ -114,6 +114,15 @@ def test_compressed_fsdp_is_plain_torch_but_for_rounding(manual):
     assert_rounded(manual.run(program("fsdp.md")), plain_torch())
 
 
+def test_one_replica_is_sharded_saved_and_resumed_without_a_method(manual):
+    source = program("fsdp.md", edits=2).replace("shards = 1", "shards = 2")
+    source = re.sub(r', "state": \{.*\}(?=\})', "", source)
+    source = re.sub(r"(?m)^( *).*\bstate[ .].*", r"\1pass", source)
+    folder = manual.new_folder()
+    assert_trained(manual.run(source, folder), plain_torch())
+    assert_trained(manual.run(source, folder), plain_torch())
+
+
 def test_ddp_takes_local_steps_and_evaluates_their_mean(manual):
     evaluation = f"""
 held_out_x, held_out_y = torch.ones(1, 64), torch.ones(1, 1)

@@ -2,6 +2,7 @@
 
 import re
 import sys
+import textwrap
 from types import SimpleNamespace
 
 import pytest
@@ -86,6 +87,23 @@ def test_the_accumulation_recipes_make_the_updates_of_the_whole_batch(manual):
     assert_weights(clipped, train_on_whole_batches(0.25))
     # 20 updates of norm 0.02 * 0.25, each with the rounding of float16
     assert_weights(mixed, train_on_whole_batches(0.25), 20 * 0.02 * 0.25 * 2**-11)
+
+
+def test_the_guide_gives_each_rank_its_own_random_numbers(manual):
+    source = blocks("guide.md", "python")[0].text.partition("for epoch")[0]
+    first, second = re.findall(r"\] (.*)", manual.run(f"{source}print(torch.rand(4))").output)
+    assert first != second
+
+
+@pytest.mark.parametrize("argument", ["", 'compressor="int8"', "synchronizer=mt.LocalSGD(every=2)"])
+def test_all_ranks_skip_the_step_with_a_nan(manual, argument):
+    source, agreement = (x.text for x in blocks("guide.md", "python") if "isfinite" in x.text)
+    source = source.replace("0.25), model", f"0.25), model, {argument}")
+    if "LocalSGD" in argument:
+        backward = "    optimizer.zero_grad()\n"
+        source = source.replace(backward, textwrap.indent(agreement, "    ") + backward)
+    # Each of the two steps halves the distance to 1.
+    assert [float(weight) for weight in manual.run(source).weights] == pytest.approx([0.75] * 2)
 
 
 def test_the_job_of_the_guide_is_submitted_as_the_page_prints_it():
