@@ -305,7 +305,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> torch.Tensor:
         """Clip the averaged gradients to `max_norm`, and return their previous `norm_type` norm.
 
-        All ranks must call it, and all get the same norm. It also works with "dear".
+        All ranks must call it, and all get the same norm. It also works with "dear". With local
+        steps, each replica clips its own gradients, and gets their norm.
         """
         return self._parts.update.clip_grad_norm_(max_norm, norm_type)
 

@@ -2,7 +2,6 @@
 
 import re
 import sys
-import textwrap
 from types import SimpleNamespace
 
 import pytest
@@ -100,8 +99,7 @@ def test_all_ranks_skip_the_step_with_a_nan(manual, argument):
     source, agreement = (x.text for x in blocks("guide.md", "python") if "isfinite" in x.text)
     source = source.replace("0.25), model", f"0.25), model, {argument}")
     if "LocalSGD" in argument:
-        backward = "    optimizer.zero_grad()\n"
-        source = source.replace(backward, textwrap.indent(agreement, "    ") + backward)
+        source = re.sub("if optimizer.clip.*", agreement.splitlines()[0], source)
     # Each of the two steps halves the distance to 1.
     assert [float(weight) for weight in manual.run(source).weights] == pytest.approx([0.75] * 2)
 
