@@ -177,17 +177,13 @@ def reads_environment(tree):
 
 
 def long_functions(tree, most):
-    """Return the names of the functions of more than `most` lines, without their docstrings."""
+    """Return the names of the functions of more than `most` lines."""
     return [
         node.name
         for node in nodes(tree)
         if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
-        and count_lines(node) - (count_lines(node.body[0]) if ast.get_docstring(node) else 0) > most
+        and node.end_lineno - node.lineno + 1 > most
     ]
-
-
-def count_lines(node):
-    return node.end_lineno - node.lineno + 1
 
 
 def test_every_part_has_a_layer():

@@ -79,6 +79,82 @@ class Checkpoints:
     Raises:
         UsageError: If the directory cannot be created or is not visible to every rank, or if a node
             cannot write to `local`. A read-only directory can be loaded from.
+
+    Types that are saved:
+        Numbers, strings, enums, the standard containers and their subclasses keep their type.
+        Tensors in `extra` and `state` load on the CPU. A subclass of Tensor loads as a plain
+        tensor, unless it is a `Parameter` or quantized.
+
+        A module's state dict may hold functions, classes, or modules without tensors. Each is
+        saved and exported as a placeholder text. `load` puts the program's own value in its
+        place, or None.
+
+    Saving quantized tensors:
+        A tensor subclass is saved as the inner tensors that its `__tensor_flatten__` names,
+        and exported under names such as `weight.scale`. A wrapper of one plain tensor, such as
+        a float8 all-gather weight, is saved as that tensor. Under FSDP2, each rank copies its
+        quantized shards to host memory. They load on any number of replicas.
+
+    Saving DTensors:
+        Only `model` and `optimizer` may hold them, with `Shard` and `Replicate` placements.
+        `blocking=False` and `mode="collective"` copy the rank's share of them. They have not
+        been tested with `mode="collective"`.
+
+    Saving tensors that differ between ranks:
+        To find them, each rank reads its buffers and parameters once. If you pass the
+        `DistributedOptimizer` or DDP model that keeps the ranks equal, and the trained
+        parameters and optimizer state exceed 1 MiB, those are sampled instead. The sample has
+        1024 elements of each tensor, and one of each row of the model's matrices. Plain numbers
+        in the optimizer, and replicas within a DTensor's mesh, are not compared.
+
+        Rank 0 warns if a parameter differs that training should keep equal. It also warns if
+        most parameters differ and the optimizer has no state for the others, because nothing
+        shared is then known to be trained.
+
+    Saving a ZeroRedundancyOptimizer:
+        Its checkpoint also loads into the plain optimizer. To save from one rank alone, first
+        call `consolidate_state_dict(to=rank)` on all ranks. Without that call, the save waits
+        for the other ranks until torch's timeout. The save warns if the optimizer's step counts
+        show that the consolidated state is stale; SGD has no such counts.
+
+        The first save of a consolidated state waits 5 s to learn whether the other ranks save
+        too. A rank that comes later gets a `UsageError`. So if all ranks save, do not
+        consolidate.
+
+    Loading with changed settings:
+        `keep_settings=True` keeps the settings that the objects had at their first `load`. If
+        the saved run never called `load`, the checkpoint may not tell an edit from a value that
+        training has moved. A warning then says which value is used. Options that need more
+        state, such as `amsgrad`, cannot be added. The learning rate continues like this:
+
+        - A changed scheduler of torch is stepped from its start to the saved position.
+        - A changed function of `LambdaLR` applies, with or without `keep_settings`.
+        - A changed function of `MultiplicativeLR` continues from the saved rate. A warning
+          names the rate that the whole new schedule would have reached.
+        - Under `ReduceLROnPlateau`, the rate changes in proportion to the new initial rate.
+        - With any other scheduler, or several on one optimizer, set the rate yourself.
+
+    Loading compiled models, or through hooks:
+        `torch.compile` and activation checkpointing may be switched on or off between runs.
+        If you load only the model, replicas with equal weights all get the BatchNorm statistics
+        of rank 0.
+
+        A module with load hooks needs memory for a copy of its state. If its hooks skip or
+        change saved parameters, `load` puts the saved values back. Their changes to names,
+        shapes, buffers and extra state stay. Rank 0 warns in both cases, unless the module is
+        migrating from another `_version`. To fine-tune through such hooks, give the module's
+        `load_state_dict` an export.
+
+    Loading quantized and sharded state:
+        bitsandbytes cannot load all of its double quantization. Start from the same pretrained
+        weights as the saved run, or `load` warns.
+
+        Quantized optimizer state is rebuilt by the `__tensor_unflatten__` of its class. That
+        class must be imported, and must need only plain values. Otherwise the first step after
+        the load raises `UsageError`.
+
+        Optimizer state of another shape than its DTensor parameter loads as a plain tensor,
+        unless the optimizer already holds a DTensor there.
     """
 
     def __init__(self, directory, keep=3, mode="shared", comm=None, keep_every=None, coherent=None,
@@ -133,6 +209,8 @@ class Checkpoints:
         Each rank writes a share of the parameters and optimizer state. Rank 0 reads the first
         checkpoint back, and removes old ones in the background.
 
+        The class's docstring lists the types that can be saved, and the special cases.
+
         Args:
             step: The number of completed steps.
             model: A module, wrapped or not. DTensors, as of FSDP2, are stored as whole tensors,
@@ -156,47 +234,6 @@ class Checkpoints:
             Disagreement: If the ranks differ in the step, or in names or shapes.
             SaveFailed: If writing fails, or another running job has saved this step. Older
                 checkpoints stay intact.
-
-        Types:
-            Numbers, strings, enums, the standard containers and their subclasses keep their type.
-            Tensors in `extra` and `state` load on the CPU. A subclass of Tensor loads as a plain
-            tensor, unless it is a `Parameter` or quantized.
-
-            A module's state dict may hold functions, classes, or modules without tensors. Each is
-            saved and exported as a placeholder text. `load` puts the program's own value in its
-            place, or None.
-
-        Quantized tensors:
-            A tensor subclass is saved as the inner tensors that its `__tensor_flatten__` names,
-            and exported under names such as `weight.scale`. A wrapper of one plain tensor, such as
-            a float8 all-gather weight, is saved as that tensor. Under FSDP2, each rank copies its
-            quantized shards to host memory. They load on any number of replicas.
-
-        DTensors:
-            Only `model` and `optimizer` may hold them, with `Shard` and `Replicate` placements.
-            `blocking=False` and `mode="collective"` copy the rank's share of them. They have not
-            been tested with `mode="collective"`.
-
-        Tensors that differ between ranks:
-            To find them, each rank reads its buffers and parameters once. If you pass the
-            `DistributedOptimizer` or DDP model that keeps the ranks equal, and the trained
-            parameters and optimizer state exceed 1 MiB, those are sampled instead. The sample has
-            1024 elements of each tensor, and one of each row of the model's matrices. Plain numbers
-            in the optimizer, and replicas within a DTensor's mesh, are not compared.
-
-            Rank 0 warns if a parameter differs that training should keep equal. It also warns if
-            most parameters differ and the optimizer has no state for the others, because nothing
-            shared is then known to be trained.
-
-        ZeroRedundancyOptimizer:
-            Its checkpoint also loads into the plain optimizer. To save from one rank alone, first
-            call `consolidate_state_dict(to=rank)` on all ranks. Without that call, the save waits
-            for the other ranks until torch's timeout. The save warns if the optimizer's step counts
-            show that the consolidated state is stale; SGD has no such counts.
-
-            The first save of a consolidated state waits 5 s to learn whether the other ranks save
-            too. A rank that comes later gets a `UsageError`. So if all ranks save, do not
-            consolidate.
         """
         _check_step(step)
         steps.note_step(step)
@@ -304,6 +341,8 @@ class Checkpoints:
         The random generators are restored, which replaces earlier seeds, if you pass an optimizer
         (also in `state`), a scheduler, a scaler or `data`. To use another seed, set it afterwards.
 
+        The class's docstring says how changed settings and special modules are loaded.
+
         Args:
             extra: A dict to update with the saved values.
             verify: If False, skip the extra read that checks the data; corruption goes unnoticed.
@@ -318,41 +357,6 @@ class Checkpoints:
                 nothing, unless an object's own load logic has refused the state.
             Unreadable: If a resource limit, a permission or an I/O error prevents reading. No older
                 checkpoint is tried then, because the newest may be intact.
-
-        Changed settings:
-            `keep_settings=True` keeps the settings that the objects had at their first `load`. If
-            the saved run never called `load`, the checkpoint may not tell an edit from a value that
-            training has moved. A warning then says which value is used. Options that need more
-            state, such as `amsgrad`, cannot be added. The learning rate continues like this:
-
-            - A changed scheduler of torch is stepped from its start to the saved position.
-            - A changed function of `LambdaLR` applies, with or without `keep_settings`.
-            - A changed function of `MultiplicativeLR` continues from the saved rate. A warning
-              names the rate that the whole new schedule would have reached.
-            - Under `ReduceLROnPlateau`, the rate changes in proportion to the new initial rate.
-            - With any other scheduler, or several on one optimizer, set the rate yourself.
-
-        Compiled models and load hooks:
-            `torch.compile` and activation checkpointing may be switched on or off between runs.
-            If you load only the model, replicas with equal weights all get the BatchNorm statistics
-            of rank 0.
-
-            A module with load hooks needs memory for a copy of its state. If its hooks skip or
-            change saved parameters, `load` puts the saved values back. Their changes to names,
-            shapes, buffers and extra state stay. Rank 0 warns in both cases, unless the module is
-            migrating from another `_version`. To fine-tune through such hooks, give the module's
-            `load_state_dict` an export.
-
-        Quantized and sharded state:
-            bitsandbytes cannot load all of its double quantization. Start from the same pretrained
-            weights as the saved run, or `load` warns.
-
-            Quantized optimizer state is rebuilt by the `__tensor_unflatten__` of its class. That
-            class must be imported, and must need only plain values. Otherwise the first step after
-            the load raises `UsageError`.
-
-            Optimizer state of another shape than its DTensor parameter loads as a plain tensor,
-            unless the optimizer already holds a DTensor there.
         """
         if keep_settings is not None and type(keep_settings) is not bool:
             raise UsageError(f"keep_settings={keep_settings!r}: give True, False or None")

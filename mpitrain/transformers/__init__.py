@@ -2,6 +2,27 @@
 
 `train` shows the steps. `resume` lists the parts of a resume in order, and `callback` the events
 of Trainer's loop.
+
+Saving:
+
+- The method's state is in `optimizer.pt`, or with FSDP2 in the checkpoint's folder `mpitrain`.
+  Callbacks that are `ExportableState` are saved and restored too.
+- Each save ends a round of local steps. With `save_strategy="best"`, each new best model does.
+  If a subclass adds the metric in its own `evaluate`, every evaluation does.
+- A finished or early-stopped model is saved in `output_dir/_final`. The file `_restart.json`
+  lets the next start know whether it is an automatic restart.
+
+Resuming:
+
+- The newest checkpoint is the one that was written last. Checkpoints of plain Trainer and of
+  older releases count as the oldest. They record neither settings nor an early stop.
+- A file `.saving-STEP` marks a save that not all ranks have finished. That checkpoint may lack
+  a rank's random state, so it is loaded only if no other is complete.
+- With FSDP2, a truncated file in a subfolder is not skipped, and causes an error.
+- A callback that stops the run at a saved step, in `on_step_end` or `on_epoch_end`, only
+  pauses it: the next start continues.
+- With `save_strategy="no"`, a finished run trains again in the next start. It is loaded
+  instead in an automatic restart, or if its last step has a checkpoint.
 """
 
 from __future__ import annotations
@@ -46,26 +67,7 @@ def train(
     All ranks must call it. Before the time limit, on a signal or on `mpitrain jobs stop`, it saves
     a checkpoint and exits the process, so the code after it only sees a finished model.
 
-    Saving:
-
-    - The method's state is in `optimizer.pt`, or with FSDP2 in the checkpoint's folder `mpitrain`.
-      Callbacks that are `ExportableState` are saved and restored too.
-    - Each save ends a round of local steps. With `save_strategy="best"`, each new best model does.
-      If a subclass adds the metric in its own `evaluate`, every evaluation does.
-    - A finished or early-stopped model is saved in `output_dir/_final`. The file `_restart.json`
-      lets the next start know whether it is an automatic restart.
-
-    Resuming:
-
-    - The newest checkpoint is the one that was written last. Checkpoints of plain Trainer and of
-      older releases count as the oldest. They record neither settings nor an early stop.
-    - A file `.saving-STEP` marks a save that not all ranks have finished. That checkpoint may lack
-      a rank's random state, so it is loaded only if no other is complete.
-    - With FSDP2, a truncated file in a subfolder is not skipped, and causes an error.
-    - A callback that stops the run at a saved step, in `on_step_end` or `on_epoch_end`, only
-      pauses it: the next start continues.
-    - With `save_strategy="no"`, a finished run trains again in the next start. It is loaded
-      instead in an automatic restart, or if its last step has a checkpoint.
+    The package's docstring describes the files that it saves, and which one it resumes.
 
     Args:
         trainer: A `Trainer`, or an instance of a subclass.
