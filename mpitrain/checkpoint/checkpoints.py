@@ -80,6 +80,11 @@ class Checkpoints:
         UsageError: If the directory cannot be created or is not visible to every rank, or if a node
             cannot write to `local`. A read-only directory can be loaded from.
 
+    Saving in the background:
+        The writers outlive killed ranks, except under `--max-restarts`, but not a killed batch job.
+        If they fail, and no `save`, `load` or `close` follows, the program exits with code 1. A
+        save of a lower step than the directory holds, other than 0, blocks.
+
     Types that are saved:
         Numbers, strings, enums, the standard containers and their subclasses keep their type.
         Tensors in `extra` and `state` load on the CPU. A subclass of Tensor loads as a plain
@@ -120,6 +125,11 @@ class Checkpoints:
         The first save of a consolidated state waits 5 s to learn whether the other ranks save
         too. A rank that comes later gets a `UsageError`. So if all ranks save, do not
         consolidate.
+
+    Loading in a new run:
+        If there is no checkpoint, rank 0 warns of values that `save` would refuse. It looks for
+        them in modules, torch's schedulers, dicts and optimizer groups. It calls no other object's
+        `state_dict()`, because that could change the run.
 
     Loading with changed settings:
         `keep_settings=True` keeps the settings that the objects had at their first `load`. If
@@ -207,9 +217,7 @@ class Checkpoints:
         """Save the training state and all ranks' random generators, and return the file's path.
 
         Each rank writes a share of the parameters and optimizer state. Rank 0 reads the first
-        checkpoint back, and removes old ones in the background.
-
-        The class's docstring lists the types that can be saved, and the special cases.
+        checkpoint back, and removes old ones in the background. The class lists special cases.
 
         Args:
             step: The number of completed steps.
@@ -221,10 +229,8 @@ class Checkpoints:
             data: A `Sampler`, `Loop` or stateful stream. Saved per rank.
             extra: Numbers, strings, tensors and arrays in nested dicts and lists, from rank 0.
             blocking: If False, return after copying the state, and write in background processes.
-                They outlive killed ranks, except under `--max-restarts`, but not a killed batch
-                job. The next `save`, `load` or `close` waits for them and raises their errors. If
-                no such call follows a failure, the program exits with code 1. A save of a lower
-                step than the directory holds, other than 0, blocks. Not with `mode="collective"`.
+                The next `save`, `load` or `close` waits for them and raises their errors.
+                Not with `mode="collective"`.
             state: Further stateful objects or dicts by name, as in `{"ema": ema}`. Saved per rank.
                 One with `collective_state = True`, as from `register_compression`, is stored once:
                 all ranks call its `full_state_dict()` before model and optimizer are read.
@@ -333,15 +339,11 @@ class Checkpoints:
         """Load the newest valid checkpoint in place, and return its step, or 0 if there is none.
 
         `model`, `optimizer`, `scheduler`, `scaler`, `data` and `state` are as in `save`, and the
-        number of ranks may differ. With `local`, a complete snapshot is loaded if it is newer. If
-        there is no checkpoint, rank 0 warns of values that `save` would refuse. It looks for them
-        in modules, torch's schedulers, dicts and optimizer groups. It calls no other object's
-        `state_dict()`, because that could change the run.
+        number of ranks may differ. With `local`, a complete snapshot is loaded if it is newer.
+        The class describes the special cases.
 
         The random generators are restored, which replaces earlier seeds, if you pass an optimizer
         (also in `state`), a scheduler, a scaler or `data`. To use another seed, set it afterwards.
-
-        The class's docstring says how changed settings and special modules are loaded.
 
         Args:
             extra: A dict to update with the saved values.
