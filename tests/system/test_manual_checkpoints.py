@@ -355,3 +355,31 @@ def test_windows_and_missing_integers_are_decoded(tmp_path, monkeypatch):
     assert (names["now"], names["later"]) == (0.0, 3.0)
     exec(fragment("data.md", "keep_integers"), names)
     assert names["dataset"][0].is_floating_point()
+
+
+WORKERS = """
+import torch
+import mpitrain as mt
+
+if __name__ == "__main__":
+    comm = mt.init()
+    dataset = mt.HDF5Dataset("images.h5", ["images", "labels"])
+    loader = torch.utils.data.DataLoader(
+        dataset, batch_sampler=mt.Sampler(32, 4), num_workers=1, multiprocessing_context="{method}"
+    )
+    images, labels = map(torch.cat, zip(*loader))
+    assert torch.equal(images[:, 1, 1].long(), labels)
+    print(sorted(comm.all_gather(labels).flatten().tolist()))
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_the_workers_of_two_ranks_read_every_sample_once(manual, method):
+    folder = manual.new_folder()
+    with h5py.File(folder / "images.h5", "w") as file:
+        file["labels"] = numpy.arange(32)
+        images = numpy.arange(32.0).repeat(4).reshape(32, 2, 2)
+        file.create_dataset("images", data=images, chunks=(1, 2, 2), compression="gzip")
+    (folder / "read.py").write_text(WORKERS.format(method=method))
+    run = manual.execute("mpitrain launch -n 2 read.py", folder, may_share=method == "fork")
+    assert f"[1] {list(range(32))}" in run.output

@@ -113,7 +113,6 @@ def test_a_rank_that_changes_its_weights_gives_the_warning_of_the_page(manual):
     assert shows("... " + blocks("stopping.md", "text")[-1].text, output), output
 
 
-@pytest.mark.rare
 def test_a_killed_rank_is_restarted_from_the_last_save(manual):
     folder = manual.follow("stopping.md").folder
     for command, shown in sessions("stopping.md")[2].commands():
@@ -125,7 +124,6 @@ def test_the_ranks_greet_each_other_under_the_launcher_and_under_mpirun(manual):
     manual.follow("launching.md")
 
 
-@pytest.mark.rare
 def test_the_program_for_torch_distributed_runs_under_each_launcher(manual):
     folder = manual.follow("launching.md").folder
     for command in blocks("launching.md", "sh")[0].text.splitlines():
