@@ -11,6 +11,7 @@
         |-- Damaged
         |-- Unreadable
         |-- Mismatch
+        |-- Diverged
         `-- SaveFailed
 
 A program can continue after a `UsageError`. Any other error should end the run.
@@ -24,7 +25,7 @@ A program can continue after a `UsageError`. Any other error should end the run.
 
 __all__ = ["Error", "UsageError", "NotInThisVersion", "Disagreement", "Timeout", "PeerFailed",
            "Broken", "CheckpointError", "Damaged", "Unreadable", "Mismatch", "SaveFailed",
-           "MPITrainWarning", "ResultWarning"]
+           "Diverged", "MPITrainWarning", "ResultWarning"]
 
 
 class Error(Exception):
@@ -69,6 +70,10 @@ class Unreadable(CheckpointError):
 
 class Mismatch(CheckpointError):
     """A valid checkpoint belongs to another model, dataset or format version."""
+
+
+class Diverged(CheckpointError):
+    """A trained parameter or its optimizer state holds NaN. Older checkpoints are intact."""
 
 
 class SaveFailed(CheckpointError):

@@ -631,6 +631,11 @@ def is_requeued(variables=os.environ):
     return {"yes": True, "no": False}.get(variables.get("MPITRAIN_REQUEUED"))
 
 
+def is_measuring(variables=os.environ):
+    """Say whether `mpitrain simulate measure` runs this program, which must then save nothing."""
+    return "MPITRAIN_MEASURING" in variables
+
+
 def pop_standby_modules(environ=os.environ):
     """Return the modules that this rank imports as a standby; none if it is to run at once."""
     return [name for name in environ.pop("MPITRAIN_STANDBY", "").split(",") if name]
