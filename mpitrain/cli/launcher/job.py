@@ -415,7 +415,7 @@ class Job:
         if first is None:
             self._print_held()
             left = outcome.read(self.run_dir)
-            if code and left and left.verdict == outcome.FAILED:
+            if code and left and left.verdict in (outcome.FAILED, outcome.DIVERGED):
                 self.say(left.why)
             elif code:
                 self.say(f"the job ended with exit code {code}; no rank left a cause, as after "

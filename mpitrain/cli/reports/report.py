@@ -32,7 +32,8 @@ from mpitrain.utils.traffic import Traffic, megabytes
 SHOWN = 6   # rows of traffic, at most
 LEAST_SHARE = 0.01  # of the bytes, for a row of traffic
 TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are no results
-VERDICTS = {outcome.STOP: "stopped", outcome.REQUEUE: "to be requeued", outcome.FAILED: "failed"}
+VERDICTS = {outcome.STOP: "stopped", outcome.REQUEUE: "to be requeued", outcome.FAILED: "failed",
+            outcome.DIVERGED: "diverged"}
 
 
 def main(argv):

@@ -6,7 +6,7 @@ again whose outcome is final.
 """
 
 # States that the file `outcome` can hold, under these names.
-DONE, REQUEUE, STOP, FAILED = "done", "requeue", "stop", "failed"
+DONE, REQUEUE, STOP, FAILED, DIVERGED = "done", "requeue", "stop", "failed", "diverged"
 # States without an outcome. In the last two, the file `stop` holds a request.
 RUNNING, WARNED, STOPPING = "running", "warned", "asked to stop"
 
@@ -18,6 +18,7 @@ EARLY_EXIT = "early exit"  # it exits on request
 LOSS = "loss"  # of a rank, a node or the launcher
 EXCEPTION = "exception"
 EXIT_ERROR = "error at exit"  # that a rank reports, as of a background save
+DIVERGENCE = "divergence"  # the program ends with `errors.Diverged`, or its last save holds NaN
 NO_PROGRESS = "no progress"  # three starts have saved no new step
 RESTART = "automatic restart"  # a requeue, the next link of a chain, a successor
 SUBMISSION = "submission"  # a person starts the run
@@ -30,6 +31,7 @@ TRANSITIONS: dict[str, dict[str, str]] = {
         FINISH: DONE,
         LOSS: REQUEUE,
         EXCEPTION: FAILED,
+        DIVERGENCE: DIVERGED,
         RESTART: RUNNING,
     },
     WARNED: {
@@ -39,6 +41,7 @@ TRANSITIONS: dict[str, dict[str, str]] = {
         EARLY_EXIT: REQUEUE,
         LOSS: REQUEUE,
         EXCEPTION: FAILED,
+        DIVERGENCE: DIVERGED,
         RESTART: RUNNING,
     },
     STOPPING: {
@@ -48,23 +51,33 @@ TRANSITIONS: dict[str, dict[str, str]] = {
         EARLY_EXIT: STOP,
         LOSS: STOP,
         EXCEPTION: FAILED,
+        DIVERGENCE: DIVERGED,
         RESTART: STOP,
     },
     REQUEUE: {
         STOP_REQUEST: STOP,
         EXIT_ERROR: FAILED,
+        DIVERGENCE: DIVERGED,
         NO_PROGRESS: STOP,
         RESTART: RUNNING,
         SUBMISSION: RUNNING,
     },
-    STOP: {EXIT_ERROR: FAILED, RESTART: STOP, SUBMISSION: RUNNING},
-    FAILED: {RESTART: FAILED, SUBMISSION: RUNNING},
-    DONE: {LOSS: REQUEUE, EXCEPTION: FAILED, RESTART: DONE, SUBMISSION: RUNNING},
+    STOP: {EXIT_ERROR: FAILED, DIVERGENCE: DIVERGED, RESTART: STOP, SUBMISSION: RUNNING},
+    FAILED: {DIVERGENCE: DIVERGED, RESTART: FAILED, SUBMISSION: RUNNING},
+    DIVERGED: {RESTART: DIVERGED, SUBMISSION: RUNNING},
+    DONE: {
+        LOSS: REQUEUE,
+        EXCEPTION: FAILED,
+        DIVERGENCE: DIVERGED,
+        RESTART: DONE,
+        SUBMISSION: RUNNING,
+    },
 }
 # What has happened if a rank or the launcher reports an outcome. An early exit acts like a loss.
 EVENTS = {
     DONE: [FINISH],
     FAILED: [EXCEPTION, EXIT_ERROR],
+    DIVERGED: [DIVERGENCE],
     REQUEUE: [LOSS],
     STOP: [LOSS, STOP_REQUEST],
 }

@@ -19,6 +19,7 @@
     requeue   75          runs the job again: the state is saved, or a rank or node was lost
     stop      76          ends: somebody asked for it, or running it again would not help
     failed    1           ends: the program has a defect, or its input; its own code may replace 1
+    diverged  1           ends: the model holds NaN, and would again from the same checkpoint
 
 The file decides, the exit codes stand beside it: an mpiexec mixes the codes of its ranks, and a
 batch system those of its steps. Every file appears by rename: no reader sees half of one. When a
@@ -33,10 +34,10 @@ from typing import NamedTuple
 
 from mpitrain.runtime import attempts, relay
 from mpitrain.runtime.preemption import lifecycle
-from mpitrain.runtime.preemption.lifecycle import DONE, FAILED, REQUEUE, STOP
+from mpitrain.runtime.preemption.lifecycle import DIVERGED, DONE, FAILED, REQUEUE, STOP
 from mpitrain.utils import filesystem
 
-CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1}
+CODES = {DONE: 0, REQUEUE: 75, STOP: 76, FAILED: 1, DIVERGED: 1}
 WELL = (CODES[REQUEUE], CODES[STOP])  # exit codes of a program that ended in order
 OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
 REQUEUES = "requeues"

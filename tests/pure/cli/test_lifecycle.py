@@ -47,6 +47,7 @@ EVENTS = {
     life.EARLY_EXIT: "echo requeue > run/outcome; exit 75",
     life.LOSS: "exit 137",
     life.EXCEPTION: "exit 1",
+    life.DIVERGENCE: f"{PREEMPT}; echo diverged > run/outcome; exit 1",
     life.NO_PROGRESS: "printf '5\\n5\\n5\\n' > run/starts; exit 137",
 }
 RANKS = """[[ $3 != jobs ]] || exit 0
@@ -66,6 +67,7 @@ def applies(template, state, event):
     return {
         life.PREEMPTION: template in SLURM,
         life.EXIT_ERROR: False,  # a rank records it
+        life.DIVERGENCE: state == life.WARNED,  # in any state, it replaces the file
         life.WARNING: template in (*SLURM, "lsf"),
         life.RESTART: template != "local",  # whose loop the other rows cover
         life.SUBMISSION: "chain" not in template,  # a link cannot tell that it is the first
@@ -110,8 +112,9 @@ def state_after(template, code):
     if Path("requeued").exists() or (code == 75 and template in ("chain", "pbs-chain", "lsf")):
         return life.REQUEUE
     state = {0: life.DONE, 76: life.STOP, 1: life.FAILED}[code]
-    assert outcome.read("run").verdict == state
-    return state
+    found = outcome.read("run").verdict
+    assert found == state or (found, code) == (life.DIVERGED, 1)
+    return found
 
 
 @pytest.mark.long
@@ -206,6 +209,8 @@ def apply(event, run_dir):
             outcome.write(run_dir, outcome.Outcome(life.REQUEUE, "as the ranks have seen it"))
         if event == life.EXIT_ERROR:
             outcome.record(run_dir, outcome.Outcome(life.FAILED))
+        if event == life.DIVERGENCE:
+            outcome.record(run_dir, outcome.Outcome(life.DIVERGED))
         if event == life.NO_PROGRESS:
             (run_dir / outcome.STARTS).write_text("0\n0\n0\n")
         code = {life.LOSS: 137, life.NO_PROGRESS: 137, life.EXCEPTION: 1}.get(event, 0)
