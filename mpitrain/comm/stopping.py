@@ -35,6 +35,7 @@ from mpitrain import config
 from mpitrain._compat import renamed_arguments
 from mpitrain.comm import ranks
 from mpitrain.executors.engine.control import LOOK_EVERY
+from mpitrain.runtime import worker_signals
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.ending import SIGNALS, Ending
 
@@ -62,8 +63,6 @@ def should_stop(comm: Any = None) -> bool:
     than 10 s apart, they are not late. In an interactive session of one process, only one call
     returns True.
 
-    Pass each DataLoader with workers to `protect_workers`, unless `Sampler.batches` runs it.
-
     Args:
         comm: A Communicator, a torch process group of any backend, or "self". Default: the ranks
             of `mpitrain.init`, else the default process group, else this process alone.
@@ -81,6 +80,7 @@ def should_stop(comm: Any = None) -> bool:
     key = ranks.resolve(comm, together=True) or StopMonitor  # None cannot be referenced weakly
     if key not in _monitors:
         _monitors[key] = StopMonitor(comm)
+        worker_signals.warn_of_earlier_workers()
     monitor = _monitors[key]
     stop = monitor.should_stop()
     if monitor.comm.size == 1 and monitor._ending._is_cell_over(stop):

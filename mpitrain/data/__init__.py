@@ -49,7 +49,7 @@ import numpy
 import torch
 
 from mpitrain.comm import ranks
-from mpitrain.data import checks, worker_signals
+from mpitrain.data import checks
 from mpitrain.data.chunk_shuffle import ChunkShuffle, check_chunks
 from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
@@ -194,11 +194,11 @@ class Sampler(torch.utils.data.Sampler):
             wanted = min(whole, limit - consumed // self.global_batch)
         if wanted <= 0:
             # a prefetching thread must draw its seed now, not later
-            next(worker_signals.start(loader, self), None)
+            next(iter(loader), None)
             torch.set_rng_state(self._marked.generator)
             return
         self._note(getattr(loader, "dataset", None))
-        items, count = worker_signals.start(loader, self), 0
+        items, count = iter(loader), 0
         for count, item in enumerate(islice(items, wanted), 1):
             if count == 1 and self._begun != (epoch, consumed):
                 raise UsageError(f"batches({loader!r:.60}): the loader does not take its batches "
@@ -237,8 +237,7 @@ class Sampler(torch.utils.data.Sampler):
 
     def __iter__(self):
         if self._positions is not None:
-            batches = (self._batch(*divmod(first, self.length)) for first in self._positions)
-            return worker_signals.protecting(self, batches)
+            return (self._batch(*divmod(first, self.length)) for first in self._positions)
         marked = self._marked  # an old pickle's position must not include this loop
         if self._explicit:
             resumes = marked.phase is Phase.READY and (
@@ -247,7 +246,7 @@ class Sampler(torch.utils.data.Sampler):
             marked.unmarked = True
             if self._generator is None:  # a loader with workers calls this twice
                 self._generator = torch.get_rng_state()
-            return worker_signals.protecting(self, self._indices(*self._begun))
+            return self._indices(*self._begun)
         new = EpochIterator(self, sys._getframe(1))
         self._note((new.loader or {}).get(DATASET))
         if self._pending and not self._numbers:  # it counts epochs itself, by those that were read

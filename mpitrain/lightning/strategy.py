@@ -40,11 +40,10 @@ from mpitrain.checkpoint.contents import modules, rng
 from mpitrain.checkpoint.experiment import check_name, note_requeue, note_result
 from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.stopping import StopMonitor
-from mpitrain.data.worker_signals import protect_if_loader
 from mpitrain.errors import NotInThisVersion, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
-from mpitrain.runtime import launch, steps
+from mpitrain.runtime import launch, steps, worker_signals
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.checks import within_job
@@ -469,7 +468,7 @@ class MPITrainStrategy(DDPStrategy):
 
     def process_dataloader(self, dataloader: object) -> object:
         """Protect the workers, skip a resumed run's batches, and set an `mt.Sampler`'s epoch."""
-        protect_if_loader(dataloader)
+        worker_signals.install()
         is_stateful = hasattr(dataloader, "state_dict") and hasattr(dataloader, "load_state_dict")
         trainer = self._trainer
         if not trainer.training:

@@ -8,8 +8,7 @@ import multiprocessing.util
 import signal
 import sys
 
-from mpitrain.runtime.loader_workers import PROTECTED
-from mpitrain.runtime.preemption.ending import SIGNALS
+from mpitrain.runtime.worker_signals import PROTECTED, SIGNALS
 
 
 def _unblock_in_child(_: object) -> None:

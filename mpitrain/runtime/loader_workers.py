@@ -13,7 +13,6 @@ import multiprocessing.forkserver
 import multiprocessing.util
 import os
 import pickle
-import re
 import sys
 import tempfile
 import traceback
@@ -22,15 +21,12 @@ from multiprocessing import reduction
 from typing import Any
 
 from mpitrain.errors import UsageError
-from mpitrain.runtime import cleanup, exit_hooks, launch, mpi_lifecycle
-from mpitrain.runtime.preemption.signals import polling
+from mpitrain.runtime import cleanup, exit_hooks, launch, mpi_lifecycle, worker_signals
 from mpitrain.utils import rdma
 
 MAX_TEMP_DIR = 75  # bytes: a socket's path may have 107, and multiprocessing appends 32
 PICKLING_ERRORS = (pickle.PicklingError, AttributeError, TypeError)
 FUNCTIONS = (types.FunctionType, staticmethod, classmethod)
-PROTECTED = "mpitrain_protected"  # an attribute of the processes of `protect_workers`
-STOP_SIGNAL = re.compile("DataLoader worker .* killed by signal: (Terminated|User defined)")
 _standard_dump = reduction.dump
 _notice = ""  # printed when the first worker starts
 
@@ -46,7 +42,7 @@ def prepare(launch_name: str | None) -> None:
         multiprocessing.util.get_temp_dir()  # created once, and then cached
         tempfile.tempdir = temp_dir
     vars(reduction)["dump"] = _dump  # only spawn and forkserver call it
-    protect_forkserver(start=False)  # the program may start it before its first loader
+    worker_signals.install()
     if hazard := rdma.fork_hazard():
         # Only the default: after set_start_method, the program's own call of it would fail.
         context: Any = multiprocessing.context
@@ -61,24 +57,8 @@ def prepare(launch_name: str | None) -> None:
             )
 
 
-def protect_forkserver(start: bool = True) -> None:
-    """Make a forkserver that has not started yet survive a stop signal."""
-    module = "mpitrain.runtime.forkserver_signals"
-    server: Any = multiprocessing.forkserver
-    preloaded = server._forkserver._preload_modules  # there is no getter
-    if module not in preloaded:
-        multiprocessing.set_forkserver_preload([module, *preloaded])
-    if start:  # now, or it would inherit the signal mask that is meant for a worker
-        server.ensure_running()
-
-
 def explain(error: BaseException) -> BaseException:
     """Return the error to report, with the remedy if it is a known failure of loader workers."""
-    if polling.active and STOP_SIGNAL.match(str(error.__cause__ or error)):
-        remedy = "To save on a stop signal, pass this loader to mt.protect_workers"
-        return RuntimeError(f"{str(error).rstrip('. ')}. {remedy}").with_traceback(
-            error.__traceback__
-        )
     loaders = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
     workers = [worker for loader in loaders for worker in getattr(loader, "_workers", None) or ()]
     if exit_hooks.UNGUARDED_EXIT_CODE in (getattr(worker, "exitcode", None) for worker in workers):

@@ -10,7 +10,7 @@ import numpy
 import torch
 
 from mpitrain.checkpoint.contents import rng
-from mpitrain.data import Sampler, worker_signals
+from mpitrain.data import Sampler
 from mpitrain.errors import UsageError
 from mpitrain.shared_run.decisions import Range
 
@@ -36,7 +36,7 @@ class Feed:
         item = next(self._items, _END)
         if item is _END and len(self._unread) == len(self.claimed):
             with self._sampler._reading(_positions(self._unread, self._sampler.global_batch)):
-                self._items = worker_signals.start(self._loader, self._sampler)
+                self._items = iter(self._loader)
                 item = next(self._items, _END)
         if item is _END or len(self._unread) == len(self.claimed):
             raise UsageError(

@@ -36,11 +36,10 @@ from mpitrain.checkpoint.contents import rng
 from mpitrain.checkpoint.experiment import note_requeue
 from mpitrain.comm.replicas import average_differing
 from mpitrain.comm.stopping import StopMonitor
-from mpitrain.data.worker_signals import protect_if_loader
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
-from mpitrain.runtime import steps
+from mpitrain.runtime import steps, worker_signals
 from mpitrain.runtime.preemption import resumes
 from mpitrain.runtime.preemption.lifecycle import REQUEUE
 from mpitrain.transformers import checkpoints, internals
@@ -53,7 +52,6 @@ from mpitrain.utils.subclasses import values_of
 from mpitrain.utils.torch_compat import unwrapped_name
 
 LOG = get_logger(__name__)
-LOADER_METHODS = "get_train_dataloader", "get_eval_dataloader", "get_test_dataloader"
 WEIGHT_METHODS = internals.LOAD_MODEL, internals.LOAD_BEST_MODEL
 
 
@@ -88,8 +86,7 @@ class Callback(TrainerCallback):
 
     def _wrap_methods(self, trainer: Trainer) -> None:
         """Wrap the methods of Trainer for which no event comes at the right time."""
-        for name in LOADER_METHODS:  # no event comes between an evaluation's loader and its workers
-            setattr(trainer, name, partial(_protected_loader, getattr(trainer, name)))
+        worker_signals.install()
         is_available(internals.RESUMING)  # say now, and not at the next start, that it is not
         wrappers: dict[str, Any] = {internals.LOAD_STATE: self._find_position}
         if not trainer.is_fsdp_enabled:
@@ -478,10 +475,6 @@ class _FirstCallback(TrainerCallback):
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
         self._last.end_evaluation(keep_weights=_loads_best(self._trainer))
-
-
-def _protected_loader(create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    return protect_if_loader(create(*args, **kwargs))
 
 
 def _load_renamed(trainer: Trainer, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -28,7 +28,6 @@ LIBRARIES = {
     "pytorch_lightning": ("mpitrain.pytorch_lightning.internals", "2.6"),
     "transformers": ("mpitrain.transformers.internals", "5.27"),
     "accelerate": ("mpitrain.optim.hooks.accelerate_state", "1.16"),
-    "torchdata": ("mpitrain.data.stateful_loader", "0.11"),
 }
 FEATURES: dict[str, list[tuple[str, str]]] = defaultdict(list)  # feature: (owner, name)
 

@@ -435,28 +435,6 @@ declare(LOADERS, _ITERATOR, "_num_yielded _sampler_iter _next_data _dataset")
 declare("explaining a lost worker", _ITERATOR, "_workers")
 
 
-@needs("noticing running workers", "torch.utils.data.DataLoader()", "_iterator", default=False)
-def has_running_workers(loader: Any) -> bool:
-    return loader.persistent_workers and getattr(loader, "_iterator", None) is not None
-
-
-def workers_of(loader: Any) -> Any:
-    """Return the processes of a loader whose workers run; one None if they are unknown."""
-    return getattr(loader._iterator, "_workers", [None])
-
-
-def wrap_worker_init(loop: Any, args: tuple[Any, ...], wrapper: Any) -> tuple[Any, ...] | None:
-    """Return the `args` with which a worker's `loop` calls wrapper(worker_init_fn, worker).
-
-    None for a loop that is unlike those of torch and torchdata.
-    """
-    call = inspect.signature(loop).bind(*args)
-    if "init_fn" not in call.arguments:
-        return None
-    call.arguments["init_fn"] = functools.partial(wrapper, call.arguments["init_fn"])
-    return call.args
-
-
 # FSDP2. Its public hook runs after the all-reduce between replicas, which we must leave out.
 _FSDP = "torch.distributed.fsdp._fully_shard"
 declare(FSDP, "torch.Tensor", "_post_accumulate_grad_hooks")

@@ -18,7 +18,7 @@ def loss_of(output, target):
 # Workers for training and validation. The latter exist, idle, from before the first step.
 WORKERS = """batch_sampler=sampler, num_workers=1, multiprocessing_context="fork")
 options = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
-validation = mt.protect_workers(DataLoader(dataset, 640, **options))
+validation = DataLoader(dataset, 640, **options)
 assert len(list(validation)) == 2"""
 RESULT = """
 assert len(list(validation)) == 2

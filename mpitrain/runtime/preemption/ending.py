@@ -26,8 +26,8 @@ from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import exit_record, outcome
 from mpitrain.runtime.preemption.outcome import REQUEUE, STOP, Outcome
 from mpitrain.runtime.preemption.signals import polling
+from mpitrain.runtime.worker_signals import SIGNALS
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 LEAST_MARGIN = 20.0     # seconds: the launcher's end, the batch script, the scheduler
 UNKNOWN_SAVE = 30.0     # seconds that a save is taken to last before one was measured
 NODE_DAYS = 200.0       # of one node between two failures, until better is known

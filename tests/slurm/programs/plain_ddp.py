@@ -21,7 +21,7 @@ if os.path.exists("saved.pt"):
     optimizer.load_state_dict(moments)
 
 options = {"num_workers": 1, "multiprocessing_context": "fork"}
-loader = mt.protect_workers(torch.utils.data.DataLoader(data[first:, rank], None, **options))
+loader = torch.utils.data.DataLoader(data[first:, rank], None, **options)
 for step, batch in enumerate(loader, first):
     if step == first + 1 and rank == 0:
         with open("starts", "a") as file:

@@ -40,8 +40,6 @@ def make_loader(method):
 
 
 def main(method):
-    import mpitrain as mt
-
     plain = make_loader("fork")
     expected = [[x.item(), workers] for x, workers in (*plain, *plain)]
     del plain
@@ -50,8 +48,11 @@ def main(method):
         numbers += signal.SIGUSR1, signal.SIGUSR2
     for number in numbers:
         signal.signal(number, lambda *_: None)
-    loader = mt.protect_workers(make_loader(method))
+    from mpitrain import should_stop  # noqa: F401 - the first use
+
+    loader = make_loader(method)
     batches = iter(loader)
+    assert not signal.pthread_sigmask(signal.SIG_BLOCK, []), "the rank keeps its signals"
     signal_every_process(signal.SIGTERM)  # a spawned worker is still importing torch
     found = list(batches)
 
