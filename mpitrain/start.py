@@ -29,6 +29,7 @@ from mpitrain.runtime import (
     cleanup,
     exit_hooks,
     gc_delay,
+    handled,
     launch,
     loader_workers,
     mpi_lifecycle,
@@ -40,7 +41,7 @@ from mpitrain.runtime import (
     supervisor,
     suspension,
 )
-from mpitrain.runtime.preemption import outcome, signals
+from mpitrain.runtime.preemption import exit_record, outcome, signals
 from mpitrain.utils import filesystem, rdma, resources, run_clock, user_code
 
 ABORT_SECONDS = 6  # how long an MPI_Abort may take before the process ends by itself
@@ -91,18 +92,11 @@ def main(argv):
             launch.set_transport_defaults(me)
         run(argv)
     except SystemExit as stop:
-        # The launcher reads files; at an exit code mpiexec would end the ranks that still save.
-        if stop.code in outcome.WELL and run_dir:
-            outcome.note(run_dir, outcome.EXIT_CODE, stop.code)
-            raise SystemExit from None
-        if forwarder.sent and isinstance(stop.code, int):  # 1 in Lightning, often 128 + signal
-            raise SystemExit from None
-        if stop.code not in (None, 0, *outcome.WELL):
-            code = stop.code if isinstance(stop.code, int) else 1
-            _fail(run_dir, me, "", _exit_message(stop), "", code)
+        _judge_exit(run_dir, me, stop, forwarder.sent)
         exit_code = stop.code or 0
         raise
     except BaseException as error:
+        exit_record.record_divergence(error)
         if not forwarder.sent:
             _end(run_dir, me, error)
         # Other ranks may be saving, and torch turns a handler's SystemExit into a RuntimeError.
@@ -110,6 +104,22 @@ def main(argv):
             print(_trace(error), end="", file=sys.stderr)
     finally:
         atexit.register(_finished, run_dir, me, forwarder)  # the last registered runs first
+
+
+def _judge_exit(run_dir, me, stop, signalled):
+    """Return if the SystemExit `stop` may end this rank as it is; else end it in another way."""
+    # The launcher reads files; at an exit code mpiexec would end the ranks that still save.
+    if stop.code in outcome.WELL and run_dir:
+        outcome.note(run_dir, outcome.EXIT_CODE, stop.code)
+        raise SystemExit from None
+    is_error = stop.code not in (None, 0, *outcome.WELL)
+    if is_error:
+        exit_record.record_divergence(stop)
+    if signalled and isinstance(stop.code, int):  # 1 in Lightning, often 128 + signal
+        raise SystemExit from None
+    if is_error:
+        code = stop.code if isinstance(stop.code, int) else 1
+        _fail(run_dir, me, "", _exit_message(stop), "", code)
 
 
 def _record_start(run_dir, me):
@@ -192,11 +202,25 @@ def _end(run_dir, me, error, signalled=False):
     if isinstance(error, bdb.BdbQuit) and not os.isatty(0):
         error = errors.UsageError(NO_INPUT).with_traceback(error.__traceback__)
     error = loader_workers.explain(error)
+    if first := isinstance(error, errors.Error) and _handled_by_program(error):
+        if isinstance(error, errors.Disagreement):  # in a call that has not noted it
+            handled.note(first)
+        message = f"{error}; raised while handling {type(first).__name__}: {first}"
+        _fail(run_dir, me, type(error).__name__, message, _trace(error), 1)
     if not isinstance(error, PLAIN) and error.__traceback__:
         _fail(run_dir, me, type(error).__name__, str(error), _trace(error), 1)
     place = _place(error)
     message = str(error) if place.removeprefix("; ") in str(error) else f"{error}{place}"
     _fail(run_dir, me, type(error).__name__, message, "", 1)
+
+
+def _handled_by_program(error):
+    """Return the first exception in whose handler the program has made the call that failed."""
+    ours = f"{user_code.PACKAGE}/"
+    found = [one for one in handled.chain(error.__context__)
+             if one.__traceback__ and not isinstance(one, GeneratorExit)
+             and not one.__traceback__.tb_frame.f_code.co_filename.startswith(ours)]
+    return found[-1] if found else None
 
 
 def run(argv):

@@ -9,12 +9,14 @@ from torch.distributed import DistBackendError
 
 from mpitrain.backend.context import Context
 from mpitrain.backend.work import DONE, AsyncWork
+from mpitrain.runtime import handled
 from mpitrain.utils import run_clock
 
 POLL_SECONDS = 0.0005
 TAG = 30001  # of monitored barriers, on the internal channel
 
 
+@handled.noting
 def barrier(ctx: Context, opts: Any) -> AsyncWork:
     if opts.asyncOp or ctx.timeout_of(opts) is not None:
         return ctx.wrap(opts, ctx.start_barrier(), [])

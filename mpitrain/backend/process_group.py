@@ -19,6 +19,7 @@ from mpitrain.backend.members import RankSet
 from mpitrain.backend.p2p import AnySourceWork
 from mpitrain.backend.work import DONE, AsyncWork, as_torch, combine_works, profiled
 from mpitrain.errors import Error, UsageError
+from mpitrain.runtime import handled
 from mpitrain.utils import torch_compat
 
 # An all-reduce with these needs no conversion, and can take the fast path.
@@ -150,6 +151,7 @@ class RankSetGroup(torch_compat.ProcessGroup):
     def setGroupDesc(self, text: str) -> None:
         self._description = text
 
+    @handled.noting
     def shutdown(self) -> None:
         """Release the RankSet for the next group of the same ranks. Local."""
         self.rank_set.messages.close()

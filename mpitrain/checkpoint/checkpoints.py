@@ -37,7 +37,7 @@ from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.ranks import REMEDY, in_job
 from mpitrain.config import check_choice, environment
 from mpitrain.errors import Broken, Disagreement, PeerFailed, SaveFailed, Timeout, UsageError
-from mpitrain.runtime import steps
+from mpitrain.runtime import handled, steps
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.utils import filesystem
 from mpitrain.utils.dtensors import reshard
@@ -212,6 +212,7 @@ class Checkpoints:
             self._lister.start(self._directory.file(there[0][1]))  # it may be asked for
 
     @trace.spanned("checkpoint")
+    @handled.noting
     def save(self, step, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
              extra=None, blocking=True, state=None):
         """Save the training state and all ranks' random generators, and return the file's path.
@@ -277,6 +278,7 @@ class Checkpoints:
             divided.gather_pieces(parts, self._comm.size)
 
     @trace.spanned("checkpoint")
+    @handled.noting
     def snapshot(self, step, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
                  extra=None, state=None):
         """Write the training state to `local` on every node, for a restart within this job.
@@ -395,6 +397,7 @@ class Checkpoints:
             self._note_load(index, details, parts, verify)
         return index.step
 
+    @handled.noting
     def close(self):
         """Wait for a background save, and remove the snapshots.
 

@@ -25,6 +25,7 @@ from mpitrain.executors.engine.lane import Lane, Work
 from mpitrain.executors.runners import node, regions
 from mpitrain.executors.runners.spans import check_one, copy_of, empty_like, span_of
 from mpitrain.executors.runners.storage import retained
+from mpitrain.runtime import handled
 
 
 class Communicator:
@@ -234,14 +235,17 @@ class Communicator:
         call = self._caller.call_of(self._verbs, collective, span, op, algorithm, root)
         return Bound(self._caller, self._verbs, call, span, x, source)
 
+    @handled.noting
     def barrier(self):
         """Block until every rank has called it."""
         self._caller.meet(self._verbs, "barrier()")
 
+    @handled.noting
     def broadcast_object(self, o, root=0):
         """Return the object `o` of rank `root`. Uses pickle: trusted data only, at most 1 GiB."""
         return o if self.size == 1 else objects.broadcast_object(self.rank, self.broadcast, o, root)
 
+    @handled.noting
     def all_gather_object(self, o):
         """Return a list of every rank's `o`. Uses pickle: trusted data only, at most 1 GiB each."""
         return [o] if self.size == 1 else objects.all_gather_object(self, o)

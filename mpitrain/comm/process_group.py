@@ -18,7 +18,7 @@ from mpitrain.comm import world
 from mpitrain.comm.group_channel import Channel, side_stream
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.control import Control
-from mpitrain.runtime import launch
+from mpitrain.runtime import handled, launch
 from mpitrain.utils import torch_compat
 from mpitrain.utils.user_code import warn
 
@@ -130,16 +130,19 @@ class ProcessGroupComm:
         self._channel.all_gather(rows.view(-1)).wait(block=True)
         return rows
 
+    @handled.noting
     def all_gather_object(self, o: T) -> list[T]:
         objects: list[Any] = [None] * self.size
         dist.all_gather_object(objects, o, self._group_for_objects())
         return objects
 
+    @handled.noting
     def broadcast_object(self, o: T, root: int = 0) -> T:
         objects = [o]
         dist.broadcast_object_list(objects, group=self._group_for_objects(), group_src=root)
         return objects[0]
 
+    @handled.noting
     def barrier(self) -> None:
         self.all_reduce(torch.zeros(1, device="cpu"))
 

@@ -14,6 +14,7 @@ from mpitrain.comm import world
 from mpitrain.comm.alone import Alone
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.runtime import launch, worker_signals
+from mpitrain.runtime.preemption import exit_record
 from mpitrain.utils.user_code import warn
 
 REMEDY = (
@@ -51,6 +52,7 @@ def resolve(comm: Any, *, together: bool = False, if_alone: str = "") -> Any:
 
 def find(comm: Any, **options: Any) -> Any:
     """Return the `Group` of `resolve(comm, **options)`. Collective over its ranks."""
+    exit_record.watch_divergence()  # whatever saves has looked for its ranks
     if (group := resolve(comm, **options)) is None:
         return Alone()
     if _is_process_group(group):

@@ -14,7 +14,15 @@ from mpitrain.comm import device_backend as device_backends
 from mpitrain.comm import gloo_exit, roll_call, table
 from mpitrain.errors import Broken, Error, Timeout, UsageError
 from mpitrain.executors.watchdog import clocks, neighbours
-from mpitrain.runtime import cpu_binding, exit_hooks, launch, mpi_lifecycle, steps, worker_signals
+from mpitrain.runtime import (
+    cpu_binding,
+    exit_hooks,
+    handled,
+    launch,
+    mpi_lifecycle,
+    steps,
+    worker_signals,
+)
 from mpitrain.runtime.preemption import signals
 from mpitrain.utils import rdma
 
@@ -235,6 +243,7 @@ def current():
     return _world
 
 
+@handled.noting
 def shutdown():
     """Finish pending work and free the Communicator, without finalizing MPI. Collective."""
     global _in_use, _sound, _world

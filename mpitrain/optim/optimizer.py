@@ -28,6 +28,7 @@ from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Closure, Coordinator, ModelTensors
 from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful
 from mpitrain.optim.options import Options, check_options, warn_about_combination
+from mpitrain.runtime import handled
 from mpitrain.runtime import steps as process_steps
 from mpitrain.runtime.preemption import stop_flag
 from mpitrain.runtime.preemption.signals import polling
@@ -311,6 +312,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return self._parts.update.clip_grad_norm_(max_norm, norm_type)
 
     @never_compile
+    @handled.noting
     def synchronize(self, gradients: bool = True) -> None:
         """Wait until all gradients are averaged and all parameters are updated.
 
@@ -616,6 +618,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         return self._pack_for_dcp(self._add_method_state(self._update.state_dict()))
 
+    @handled.noting
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that is equal on all ranks, which must all call it.
 

@@ -50,6 +50,8 @@ _MISSING = (
     re.compile(r"; not arrived: ranks? (\d+)()"),
     re.compile(r"mpitrain.init: ranks? (\d+)()"),
 )
+_PARTED = ("Disagreement", "Timeout", "Broken", "UsageError")  # when ranks make different calls
+_GLOO_TIMEOUT = re.compile(r"gloo.*Timed out")
 SIGNAL = "signal"  # the kind of a Failure that `supervisor` records for a killed program
 _HINTS = {
     signal.SIGKILL: "; if nobody sent that, the node ran out of memory",
@@ -184,6 +186,24 @@ def first_cause(failures, deaths, ended, processes, mpiexec_said, aborted=None, 
     if mpiexec_said and mpiexec_said.rank not in explained:
         return _death(mpiexec_said.rank, processes, mpiexec_said)
     return None
+
+
+def hidden_failure(first, handled, failures, size):
+    """Return the exception that a rank was handling, if the Cause `first` follows from it, or None.
+
+    handled: the Failures of `records.handled`; failures: {rank: Failure}; size: the ranks.
+    """
+    is_shared = len(handled) == size and len({(one.kind, one.message) for one in handled}) == 1
+    if not handled or is_shared:  # then it has not parted the ranks
+        return None
+    earliest = handled[0]
+    if first.rank == earliest.rank and first.rank in failures:
+        return earliest
+    if not failures:  # gloo aborts at a message of the wrong size
+        return earliest if first.code == 128 + signal.SIGABRT else None
+    failure = min(failures.values(), key=lambda failure: failure.time)
+    is_parted = failure.kind in _PARTED or _GLOO_TIMEOUT.search(failure.message)
+    return earliest if is_parted and first.code <= 128 else None
 
 
 def blame_missing(first, processes):

@@ -2,6 +2,7 @@
 
     rank.R     at its start: its host and process id
     failed.R   at an uncaught exception: what, where, when
+    handling.R the same of an exception in whose handler it communicates: see `handled`
     ended.R    at its regular end
     made.R     files that only its regular end removes: see `cleanup`
     alive.R    a FIFO of the launcher's that the rank holds open: it shows the moment of a death
@@ -82,6 +83,25 @@ def failed(run_dir, rank, kind, message, trace, code):
                       steps.current(), steps.sample())
     brief = replace(failure, message=message[:BRIEF], trace="")
     return _write(run_dir, f"failed.{rank}", asdict(failure), json.dumps(asdict(brief)).encode())
+
+
+def handling(run_dir, rank, kind, message, trace):
+    """Leave handling.R, unless the disk is full: a relayed record could not be removed."""
+    failure = Failure(rank, os.uname().nodename, time.time(), kind, message, trace, 1,
+                      steps.current(), steps.sample())
+    if not attempts.is_obsolete_rank():
+        filesystem.replace_file(Path(run_dir, f"handling.{rank}"),
+                                json.dumps(asdict(failure)).encode())
+
+
+def handled(run_dir):
+    """Return the Failures that ranks are handling, the earliest first."""
+    found = []
+    filesystem.LookupCache(run_dir).refresh()
+    for path in Path(run_dir).glob("handling.*"):
+        with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
+            found.append(Failure(**json.loads(filesystem.read_file(path, MAX_RECORD))))
+    return sorted(found, key=lambda failure: failure.time)
 
 
 def ended(run_dir, rank, alone=False):
@@ -229,7 +249,7 @@ def clear(run_dir, keep_stop=False):
     for name in list(relay.unwritten(run_dir)):
         if _NAME.fullmatch(name):
             outcome.remove(run_dir, name)
-    for pattern in ("rank.*", "failed.*", "ended.*", "alive.*", "made.*",
+    for pattern in ("rank.*", "failed.*", "handling.*", "ended.*", "alive.*", "made.*",
                     *([] if keep_stop else [STOP])):
         for path in Path(run_dir).glob(pattern):
             if pattern == STOP or path.suffix[1:].isdigit():

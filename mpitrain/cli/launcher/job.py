@@ -391,6 +391,8 @@ class Job:
         code = self.process.returncode
         code = 128 - code if code < 0 else code
         if self.was_ended:
+            for line in why.handled(self.run_dir)[:1]:  # in gloo, such ranks wait for each other
+                self.say(line)
             self.say(self.ending[2])
             return self.ending[1]
         seen = self.records.look(surely=True)
@@ -405,8 +407,10 @@ class Job:
         first = self.hang or cause.first_cause(
             seen.failures, self.deaths, seen.ended, seen.processes, self._said(), self.aborted,
             quiet_code=0 if self.ending or self.own_lines else code)
+        hidden = first and self._hidden_cause(first)
+        first = hidden or first
         mark = f"[{first.rank}] " if first and self.prefix else ""
-        if first and self.restarts:
+        if first and self.restarts and not hidden:
             first = cause.blame_missing(first, seen.processes)
         self.first = first
         # A crash or an exit code leaves its reason only in the rank's output.
@@ -428,6 +432,17 @@ class Job:
             line += f"; last seen: {last}" if last else ""
         self.say(line)
         return 1 if self.hang else first.code or code or 1
+
+    def _hidden_cause(self, first):
+        """Return the Cause that `first` has hidden, or None. It then counts as a failure."""
+        failures = self.records.failures
+        hidden = cause.hidden_failure(first, records.handled(self.run_dir), failures, self.size)
+        if hidden is None:
+            return None
+        failures[hidden.rank] = hidden
+        self.say(f"while rank {hidden.rank} handled an exception, {first.line(self.size)}")
+        text = f"failed: {hidden.kind}: {hidden.message}"
+        return cause.Cause(hidden.rank, hidden.host, text, hidden.trace, hidden.code)
 
     def say(self, text):
         """Print a line of the launcher's own."""

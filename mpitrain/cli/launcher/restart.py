@@ -20,7 +20,7 @@ from mpitrain.cli.launcher.output import say
 from mpitrain.cli.launcher.placement import Placement
 from mpitrain.runtime import attempts, launch, records
 from mpitrain.runtime.preemption import outcome, resumes
-from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, Outcome
+from mpitrain.runtime.preemption.outcome import DIVERGED, DONE, FAILED, REQUEUE, Outcome
 from mpitrain.utils import run_clock
 
 
@@ -202,6 +202,9 @@ class Launch:
         if not (limit and code) or job.was_ended or self._is_asked_to_stop(job):
             return False
         left = outcome.read(job.run_dir)
+        if left is not None and left.verdict == DIVERGED:
+            say("not restarted: the run has diverged")
+            return False
         if left is not None and left.verdict != DONE and not job.lost_nodes:
             return False  # the ranks have saved and were about to stop
         if repeated := self._exceptions.add(verdict.first_failure(job)):

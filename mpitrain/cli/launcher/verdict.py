@@ -10,7 +10,7 @@ from mpitrain.cli.launcher.output import say
 from mpitrain.runtime import launch, records, relay
 from mpitrain.runtime.cause import SIGNAL
 from mpitrain.runtime.preemption import outcome, resumes
-from mpitrain.runtime.preemption.outcome import DONE, FAILED, REQUEUE, STOP, Outcome
+from mpitrain.runtime.preemption.outcome import DIVERGED, DONE, FAILED, REQUEUE, STOP, Outcome
 
 # exceptions that tell of a fault of the world, not of the program
 OF_THE_WORLD = ("Timeout", "PeerFailed", "Broken", SIGNAL)
@@ -86,6 +86,8 @@ def settle(job, code, restarted=False):
             f"the outcome is {result.verdict}")
     if result != first:
         say(result.why)
+    if result.verdict == DIVERGED:  # LSF, and scripts that go by the code, would requeue after 75
+        return result.code
     return code or result.code
 
 

@@ -14,6 +14,8 @@ from mpitrain.executors.watchdog import status
 from mpitrain.executors.watchdog.copies import SharedFiles
 from mpitrain.executors.watchdog.monitor import MAX_BACKOFF
 from mpitrain.runtime import records
+from mpitrain.runtime.preemption import outcome
+from mpitrain.runtime.preemption.outcome import DIVERGED
 from mpitrain.utils import filesystem
 
 SILENT = 15.0  # seconds, beyond the interval at which a node's pages are copied
@@ -90,11 +92,20 @@ def keep(run_dir):
     shutil.rmtree(local, ignore_errors=True)
 
 
+def handled(run_dir):
+    """Return a line for each rank that communicates in the handler of an exception."""
+    return [f"rank {f.rank} on {f.host} communicates while it handles {f.kind}: {f.message}"
+            for f in records.handled(run_dir)]
+
+
 def report(run_dir):
     """Return the lines of `mpitrain jobs why`: failures first, then every rank's last page."""
     seen = records.Reader(run_dir).look()
-    lines = [f"rank {f.rank} on {f.host} failed: {f.kind}: {f.message}"
-             for f in sorted(seen.failures.values(), key=lambda f: f.time)]
+    left = outcome.read(run_dir)
+    lines = [f"the run has diverged: {left.why}"] if left and left.verdict == DIVERGED else []
+    lines += handled(run_dir)
+    lines += [f"rank {f.rank} on {f.host} failed: {f.kind}: {f.message}"
+              for f in sorted(seen.failures.values(), key=lambda f: f.time)]
     now = time.time()
     lines += [status.describe(page, now) + (", ended regularly" if rank in seen.ended else "")
               for rank, page in sorted(pages(run_dir).items())]

@@ -26,6 +26,7 @@ from mpitrain.optim.hooks.fsdp_mesh import ShardComm, check_copies, replica_grou
 from mpitrain.optim.hooks.registered import Parameters, RegisteredMethod
 from mpitrain.optim.method.dcp_state import under_own_key, unpack_shard
 from mpitrain.optim.method.strategy import Strategy
+from mpitrain.runtime import handled
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
@@ -219,6 +220,7 @@ class FSDPState(RegisteredMethod):
     def _own_state(self) -> dict[str, Any]:
         return {**super()._own_state(), "shard": self._place}
 
+    @handled.noting
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that loads on any mesh. Its per-parameter state is in DTensors.
 

@@ -43,6 +43,7 @@ from mpitrain.optim.options import (
     resolve_method,
     warn_about_combination,
 )
+from mpitrain.runtime import handled
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
@@ -457,6 +458,7 @@ class RegisteredMethod:
         return self._open().model_average.temporarily(within_step=within_step)
 
     @torch_compat.never_compile
+    @handled.noting
     def synchronize(self) -> None:
         """End the round of local steps, so that all ranks have the same model. Collective.
 
@@ -484,6 +486,7 @@ class RegisteredMethod:
             )
         return self._strategy.state.state_dict()
 
+    @handled.noting
     def full_state_dict(self) -> dict[str, Any]:
         """Return a state dict that is equal on all ranks, and loads on any number of them.
 

@@ -9,13 +9,40 @@ from ctypes import c_char_p, c_int
 from functools import partial
 from typing import Any
 
-from mpitrain.runtime import exit_hooks, launch
+from mpitrain import config
+from mpitrain.errors import Diverged
+from mpitrain.runtime import exit_hooks, handled, launch
 from mpitrain.runtime.preemption import outcome
-from mpitrain.runtime.preemption.outcome import DONE, FAILED, Outcome
+from mpitrain.runtime.preemption.outcome import DIVERGED, DONE, FAILED, Outcome
 from mpitrain.utils.native import load_library
 
 MARK = ".exit-"  # begins the files by which ranks count their exits; see native/exit_status.c
 stops: dict[str, Outcome | None] = {}  # by run directory: the stop that the program was told of
+_watched = ""  # the run directory of `watch_divergence`
+
+
+def record_divergence(error: BaseException | None) -> bool:
+    """Record the outcome `diverged` if that is why `error` ends the program; return whether."""
+    found = next((one for one in handled.chain(error) if isinstance(one, Diverged)), None)
+    if found is not None and (run_dir := _watched or config.environment().run_dir):
+        outcome.record(run_dir, Outcome(DIVERGED, str(found)))
+    return found is not None
+
+
+def watch_divergence() -> None:
+    """Record a divergence at exit, also in a program that never asks whether to stop. Local."""
+    global _watched
+    if _watched or not (run_dir := config.environment().run_dir):
+        return
+    _watched, pid = os.path.abspath(run_dir), os.getpid()
+    atexit.register(lambda: pid == os.getpid() and record_divergence(_last_error()))
+    is_first = launch.identity().rank == 0 and not launch.launched()
+    if is_first and outcome.state(_watched) == DIVERGED:  # of an earlier start
+        outcome.remove(_watched, outcome.OUTCOME)
+
+
+def _last_error() -> BaseException | None:
+    return getattr(sys, "last_value", None)
 
 
 def begin(run_dir: str, comm: Any) -> None:
@@ -48,9 +75,9 @@ def _find_ranks(comm: Any) -> tuple[str, int, int]:
 
 
 def _record(run_dir: str, marks: str, rank: int, size: int, pid: int) -> None:
-    if pid != os.getpid():
+    if pid != os.getpid() or record_divergence(_last_error()):
         return
-    if (error := getattr(sys, "last_value", None)) is not None:
+    if (error := _last_error()) is not None:
         outcome.record(run_dir, Outcome(FAILED, f"rank {rank} raised {type(error).__name__}"))
         return
     if (stop := stops[run_dir]) and outcome.read(run_dir) is None:
