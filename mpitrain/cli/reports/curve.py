@@ -1,6 +1,7 @@
 """Draws metrics over the steps of a run: one as a text plot, or loss and step time as a picture."""
 
 import math
+import textwrap
 from bisect import bisect
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
@@ -64,7 +65,8 @@ def draw_picture(
     losses = dict(summary.select("step", "loss"))
     # Rows with other names may count epochs, so the clock is read from rows of one name only.
     between, restarts = step_times(summary, "loss" if losses else "step", attempts)
-    seconds = dict(summary.select("step", "seconds_per_step")) or between or traced
+    recorded = summary.select("step", "seconds_per_step")
+    seconds = {step: time for step, time in recorded if math.isfinite(time)} or between or traced
     pyplot = plotting.pyplot("--picture", path)
     figure, (top, bottom) = pyplot.subplots(2, sharex=True, figsize=(8, 6), layout="constrained")
     for axes, values in (top, losses), (bottom, seconds):
@@ -78,9 +80,11 @@ def draw_picture(
     top.set_title("loss" if losses else "no loss: call mt.record(directory, step, loss=loss)")
     bottom.set_title("seconds per step" if seconds else "seconds per step: not recorded")
     bottom.set_xlabel("step since the last start" if traced and seconds is traced else "step")
-    if bad := [step for step, loss in losses.items() if not math.isfinite(loss)]:
+    if not_finite := summary.not_finite():
+        bad = sorted(set().union(*not_finite.values()))
         top.plot(bad, [0.95] * len(bad), "C3x", transform=top.get_xaxis_transform())
-        top.set_title(f"loss; x: not finite, first at step {bad[0]}")
+        firsts = ", ".join(f"{name} at step {steps[0]}" for name, steps in not_finite.items())
+        top.set_title(textwrap.fill(f"{'loss; ' * bool(losses)}x: not finite, first {firsts}", 80))
     finite = [loss for loss in losses.values() if math.isfinite(loss)]
     if finite and 0 < LOG_RATIO * min(finite) < max(finite):
         top.set_yscale("log")

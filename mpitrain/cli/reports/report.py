@@ -11,6 +11,7 @@ import math
 import os
 import statistics
 import time
+from collections import deque
 from itertools import compress
 from pathlib import Path
 
@@ -74,9 +75,9 @@ def main(argv):
     if not (rows or ranks or attempts):
         restarted = [f"started {len(starts)} time{'s' * (len(starts) > 1)}; no metrics.jsonl, no "
                      "trace, and no attempts, which `mpitrain launch --max-restarts` records"]
-    lines = [*progress(summary), *sent(rows), *curves(summary), *ddp(ranks),
-             *(step_table.describe(ranks) if ranks else exposed(summary)), *layout(ranks),
-             *moved(ranks), *slowest(ranks), *restarted, *ended,
+    lines = [*progress(summary), *not_finite(summary), *sent(rows), *curves(summary),
+             *ddp(ranks), *(step_table.describe(ranks) if ranks else exposed(summary)),
+             *layout(ranks), *moved(ranks), *slowest(ranks), *restarted, *ended,
              *next_command(rows, directory, well)]
     print("\n".join(lines).lstrip("\n"))
     return 0
@@ -112,16 +113,28 @@ def progress(rows):
         if "loss" in steps[-1]:
             last += f", loss {_number(steps[-1]['loss'])}"
         told = []
-        seconds = [value for value, in summary.select("seconds_per_step")]
+        seconds = [value for value, in summary.select("seconds_per_step") if math.isfinite(value)]
         if seconds:
             told.append(f"{1e3 * statistics.median(seconds):.1f} ms a step")
         unit = next((key for key in steps[-1] if key.endswith("_per_second")), "")
-        rates = [value for value, in summary.select(unit)]
+        rates = [value for value, in summary.select(unit) if math.isfinite(value)]
         if rates:
             told.append(f"{metric(statistics.median(rates))} {unit.removesuffix('_per_second')}/s")
         if told:
             last += ", median " + ", ".join(told)
         lines.append(last)
+    return lines
+
+
+def not_finite(summary):
+    """Say for each metric that was NaN or infinite when that began, and whether it lasted."""
+    lines = []
+    for name, steps in summary.not_finite().items():
+        values = summary.select("step", name, kinds=repeats.BY_STEP)
+        last_step, last_value = deque(values, maxlen=1)[0]
+        end = f"; finite at step {last_step}" if math.isfinite(last_value) else ""
+        lines.append(f"{name}: not finite in {len(steps)} record{'s' * (len(steps) > 1)}, "
+                     f"first at step {steps[0]}{end}")
     return lines
 
 
@@ -148,7 +161,7 @@ def exposed(rows):
     """Say what metrics.jsonl alone tells of waiting."""
     summary = summarize(rows)
     steps = summary.select("exposed_per_step", "seconds_per_step")
-    shares = [waited / seconds for waited, seconds in steps if seconds]
+    shares = [waited / seconds for waited, seconds in steps if seconds > 0 and waited >= 0]
     if not shares:
         return []
     share = statistics.median(shares)

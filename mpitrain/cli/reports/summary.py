@@ -2,6 +2,7 @@
 
 import heapq
 import json
+import math
 from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -9,6 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.cli.reports.repeats import BY_STEP, Row
+from mpitrain.errors import UsageError
+
+MAX_LINE = 1 << 24  # characters
+NO_METRICS = ("step", "time", "first_record_time")
 
 
 def stream(path: Path) -> Iterator[Row]:
@@ -16,7 +21,12 @@ def stream(path: Path) -> Iterator[Row]:
     if not path.is_file():
         return
     with path.open(errors="replace") as file:
-        for line in file:
+        while line := file.readline(MAX_LINE + 1):
+            if len(line) > MAX_LINE:
+                raise UsageError(
+                    f"{str(path)!r} has a line of more than {MAX_LINE >> 20} MiB, which is no "
+                    "record of mpitrain's; remove that line, or the file"
+                )
             try:
                 row = json.loads(line)
             except ValueError:
@@ -39,9 +49,7 @@ class RunSummary:
             if row.get("traffic") and isinstance(row["traffic"], dict):
                 whole["traffic"] = index, row
             if row["kind"] in BY_STEP:
-                numbers = {key: value for key, value in row.items() if type(value) in (int, float)}
-                if row.get("loss", 0) is None:  # JSON has no NaN
-                    numbers["loss"] = float("nan")
+                numbers = _numbers(row)
                 table = self._tables[row["kind"], type(row.get("step")), tuple(numbers)]
                 table.fromlist([index, *numbers.values()])
         self.rows = [row for _, row in sorted(dict(whole.values()).items())]
@@ -59,6 +67,26 @@ class RunSummary:
                     columns.append(map(step_type, column) if name == "step" else column)
                 parts.append(zip(view[::width], *columns, strict=True))
         return (row[1:] for row in heapq.merge(*parts))
+
+    def not_finite(self) -> dict[str, list[int]]:
+        """Return the steps at which each metric was not finite, for the metrics that have any."""
+        found = {}
+        for name in self.names:
+            values = self.select("step", name, kinds=BY_STEP)
+            if steps := [step for step, value in values if not math.isfinite(value)]:
+                found[name] = steps
+        return found
+
+
+def _numbers(row: Row) -> dict[str, float]:
+    """Return the row's numbers. JSON has neither NaN nor infinity, so null stands for both."""
+    numbers = {}
+    for key, value in row.items():
+        if type(value) in (int, float):
+            numbers[key] = value
+        elif value is None and key not in NO_METRICS:
+            numbers[key] = math.nan
+    return numbers
 
 
 def summarize(rows: RunSummary | Iterable[Row]) -> RunSummary:

@@ -1,6 +1,7 @@
 """`mpitrain report` on restarted runs, against timelines that are worked out by hand."""
 
 import json
+import math
 import os
 import tracemalloc
 from itertools import compress
@@ -11,6 +12,7 @@ import pytest
 
 from mpitrain.cli.launcher import history, jobs
 from mpitrain.cli.reports import repeats, report, restarts
+from mpitrain.errors import UsageError
 from mpitrain.executors.watchdog import status
 from mpitrain.runtime import attempts, records, steps
 from mpitrain.runtime.progress import record
@@ -146,3 +148,23 @@ def test_a_report_takes_less_than_250_bytes_for_a_record(tmp_path, capsys):
         assert tracemalloc.get_traced_memory()[1] < 250 * 2500
     finally:
         tracemalloc.stop()
+
+
+def test_every_metric_that_is_not_finite_is_named_with_its_first_step(tmp_path, capsys):
+    for step in range(1, 11):
+        loss, norm = (math.nan if step > 6 else 1.0), (math.inf if step == 3 else 1.0)
+        record(os.fspath(tmp_path), step, train_loss=loss, norm=norm, fine=1.0)
+    assert [line for line in printed(tmp_path, capsys).splitlines() if "finite" in line] == [
+        "train_loss: not finite in 4 records, first at step 7",
+        "norm: not finite in 1 record, first at step 3; finite at step 10",
+    ]
+    pytest.importorskip("matplotlib")
+    report.main([str(tmp_path), f"--picture={tmp_path}/run.svg"])
+    assert "train_loss at step 7" in (tmp_path / "run.svg").read_text()
+
+
+def test_an_endless_line_is_refused(tmp_path):
+    with open(tmp_path / "metrics.jsonl", "wb") as file:
+        file.truncate(1 << 26)
+    with pytest.raises(UsageError, match="metrics.jsonl' has a line of more than 16 MiB"):
+        report.main([str(tmp_path)])
