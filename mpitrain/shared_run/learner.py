@@ -162,6 +162,16 @@ class Learner:
             param = self._tools.params[index].detach().to(copy.device).reshape(copy.shape)
             copy.data.copy_(copy.data.where(copy.to(param.dtype) == param, param))
 
+    @contextmanager
+    def keeping_model(self) -> Iterator[None]:
+        """Undo what the block writes to the model."""
+        before = {name: flat_on_host(x).clone() for name, x in self.tensors().items()}
+        try:
+            yield
+        finally:
+            with self.with_master_weights():
+                self.write(before)
+
     def save(self, directory: str, step: int, state: dict[str, Any]) -> None:
         for slots in self._optimizer.state.values():
             if any(torch.is_tensor(x) and x.isnan().any() for x in slots.values()):

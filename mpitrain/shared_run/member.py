@@ -17,7 +17,7 @@ from typing import Any, BinaryIO, NamedTuple, Protocol, TypeVar
 
 from mpitrain.checkpoint.agree import described
 from mpitrain.checkpoint.format.layout import file_name
-from mpitrain.errors import Damaged, Error, Mismatch, SaveFailed, Unreadable, UsageError
+from mpitrain.errors import Damaged, Diverged, Error, Mismatch, SaveFailed, Unreadable, UsageError
 from mpitrain.shared_run import blocks, decisions
 from mpitrain.shared_run.decisions import LATE, MAX_JOBS, Range, RoundResult, WorkFile, patience
 from mpitrain.shared_run.store import FINISHED, SETTINGS, Store, read_record, write_record
@@ -315,7 +315,8 @@ class Member:
         if left_out.get(self.job) == decisions.NOT_FINITE:
             self._is_current = False  # the optimizer's state is not finite either
         if self._misses >= decisions.MAX_MISSES:
-            raise Error(
+            kind = Diverged if left_out[self.job] == decisions.NOT_FINITE else Error
+            raise kind(
                 f"{self._misses} deltas in a row of job {self.job} were left out, the last because "
                 f"{left_out[self.job]}: check its loss, its nodes and their access to "
                 f"{self._store.path}"

@@ -93,6 +93,8 @@ class SharedRounds(JobRounds):
             except BaseException as error:  # the program's own exception looks like `break`
                 self._drop_out(hands_in=True)
                 self._can_continue &= isinstance(error, GeneratorExit)
+                if self._can_continue and self._comm.rank == 0:
+                    self._save_alone()
                 raise
         self._exit()
 
@@ -123,7 +125,7 @@ class SharedRounds(JobRounds):
         if not self.active and self._joined:
             self._act(Member.close)
             self._joined = False
-            self._note_saved()
+            self._note_saved(self._samples)
         elif self._trained and not self._run.finished:
             work = self._take_work()
             self._pause(lambda member: member.end_round(work))
@@ -273,6 +275,16 @@ class SharedRounds(JobRounds):
             self._monitor.release()
         self._can_continue &= hands_in
 
+    @torch.inference_mode(False)
+    def _save_alone(self) -> None:
+        """Save the run's last round on rank 0. The model stays equal to that of the other ranks."""
+        try:
+            with self._learner.keeping_model():
+                self._member.close()
+            self._note_saved(self._member.samples)
+        except Exception as error:  # a generator that is being closed cannot raise
+            LOG.warning("job %s cannot save the last round: %s", self._run.job, described(error))
+
     def _leave(self) -> None:
         work, unused = self._take_work(), [*self._pending, *self._claimed]
         self.active = self._can_continue = False
@@ -287,7 +299,7 @@ class SharedRounds(JobRounds):
         start = time.perf_counter()
         with trace.span("wait"):
             self._act(action)
-        self._note_saved()
+        self._note_saved(self._samples)
         self._run.waited += time.perf_counter() - start
 
     @torch.inference_mode(False)
@@ -316,10 +328,10 @@ class SharedRounds(JobRounds):
         self._run.progress = max(self._run.progress, estimate)
         return float(estimate)
 
-    def _note_saved(self) -> None:
+    def _note_saved(self, samples: int) -> None:
         """Tell the launcher of the progress, and leave time to close before the time limit."""
         seconds = 0.0 if self._comm.rank else sum(self._member.seconds.values())
-        self._monitor.saved(self._samples // self._batch_size, min(seconds, MAX_SECONDS))
+        self._monitor.saved(samples // self._batch_size, min(seconds, MAX_SECONDS))
 
     def _on_root(self, function: Callable[[], Any]) -> Any:
         def call() -> Any:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import atexit
 import os
+import shutil
+import tempfile
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
@@ -14,6 +16,7 @@ import torch
 from mpitrain.checkpoint.experiment import check_name
 from mpitrain.data import Sampler
 from mpitrain.errors import UsageError
+from mpitrain.runtime import launch
 from mpitrain.shared_run.rounds import SharedRounds
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.rounds import JobGroup, JobRounds, Tools
@@ -100,6 +103,9 @@ class SharedRun(JobGroup):
         if not (isinstance(directory, str | os.PathLike) and os.fspath(directory)):
             raise UsageError(f"SharedRun(directory={directory!r}): give the path of a directory")
         self.directory = os.path.abspath(directory)
+        if launch.is_measuring():  # the real run must get none of these steps
+            self.directory = tempfile.mkdtemp(prefix="mpitrain-measure-")
+            atexit.register(shutil.rmtree, self.directory, ignore_errors=True)
         self.samples, self.save_every = samples, save_every
         checks.integer(self, "samples as an int", samples=1)
         checks.integer(self, "rounds", save_every=1)
@@ -156,8 +162,8 @@ class SharedRun(JobGroup):
         A batch that you fetch and skip counts as trained.
 
         Outside `join` it joins and leaves by itself, and cannot tell an exception from `break`.
-        Both hand in the delta, and only a later `optimizer.synchronize()` saves. Calling it again
-        then ends the round, and trains on even after a stop.
+        Both hand in the delta and save, and `optimizer.synchronize()` then gives the model the
+        run's weights. Calling it again trains on, even after a stop.
 
         Args:
             sampler: The one given to `join`.

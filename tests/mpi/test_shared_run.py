@@ -33,7 +33,7 @@ import mpitrain as mt
 import mpitrain.checkpoint.checkpoints  # for the fixture `quick_listing`  # noqa: F401
 from mpitrain.cli import inspect
 from mpitrain.cli.common.shared_run import read
-from mpitrain.errors import Error, Mismatch, SaveFailed, UsageError
+from mpitrain.errors import Diverged, Mismatch, SaveFailed, UsageError
 from mpitrain.shared_run import decisions, weights
 from mpitrain.shared_run.store import STOPPED, Store
 from mpitrain.shared_run.weights import CHUNK
@@ -250,7 +250,7 @@ def test_a_bad_delta_is_left_out_and_its_job_recovers(
 
 
 def test_a_job_that_always_diverges_fails_on_all_ranks(comm, shared_path):
-    with pytest.raises(Error, match=r"5 deltas in a row .* not finite"):
+    with pytest.raises(Diverged, match=r"5 deltas in a row .* not finite"):
         Job(comm, shared_path).train(None, lambda: math.inf)
     assert comm.rank or not Store(shared_path).look().members
 
@@ -461,13 +461,33 @@ def test_all_ranks_end_a_round_that_another_job_has_marked(comm, shared_path, mo
 
 def test_a_diverged_job_beside_a_dead_one_leaves_a_sound_checkpoint(alone, tmp_path):
     job = Job(alone, tmp_path)
-    list(islice(job.steps(None, lambda: math.nan if job.run.round == 2 else 1), 7))
+    list(islice(steps := job.steps(None, lambda: math.nan if job.run.round == 2 else 1), 7))
     (tmp_path / "work/member.dead").touch()
-    job.optimizer.synchronize()
+    steps.close()
     optimizer = AdamW((model := network()).parameters())
     assert mt.Checkpoints(tmp_path, comm="self").load(model, optimizer) == 2
     step(model, optimizer, slice(4))
     assert flat(model).isfinite().all()
+
+
+@pytest.mark.parametrize("done", [6, 7])
+def test_a_loop_that_is_left_has_saved_and_keeps_the_ranks_equal(comm, shared_path, done):
+    job = Job(comm, shared_path, 1000, DILOCO)
+    list(islice(steps := job.steps(), done))
+    before = flat(job.model)
+    steps.close()
+    assert torch.equal(flat(job.model), before)
+    comm.barrier()
+    saved = network(1)
+    assert mt.Checkpoints(shared_path, comm="self").load(saved) == math.ceil(done / 3)
+    job.optimizer.synchronize()
+    assert torch.equal(flat(job.model), flat(saved))
+
+
+def test_a_measured_program_takes_no_part_in_the_run(alone, tmp_path, monkeypatch):
+    monkeypatch.setenv("MPITRAIN_MEASURING", "1")
+    assert len(Job(alone, tmp_path / "run", 24).train()) == 6
+    assert not (tmp_path / "run").exists()
 
 
 def test_the_last_step_saves_the_model(alone, tmp_path):
@@ -623,6 +643,7 @@ def test_a_load_that_is_behind_or_undone_says_so(alone, tmp_path, caplog):
 
     job, new = Job(alone, tmp_path / "a"), Job(alone, tmp_path / "b")
     list(islice(job.steps(), 6))
+    (tmp_path / "a/step-00000002.h5").unlink()  # as if the job had been killed before its save
     load = mt.Checkpoints(tmp_path / "a", comm="self").load
     export = partial(inspect.export, [f"{tmp_path}/a", f"--torch={tmp_path}/model.pt"])
     assert "after 1 of the shared run's 2 rounds" in warnings_of(export)
