@@ -69,12 +69,13 @@ def environment(variables=os.environ):
     """Read the MPITRAIN_* variables. Local; raises UsageError for an unusable value."""
     executor = check_choice("MPITRAIN_EXECUTOR", variables.get("MPITRAIN_EXECUTOR", "auto"),
                             ("auto", "native", "python"))
+    is_measuring = "MPITRAIN_MEASURING" in variables  # such a program is no part of the run
     return Environment(executor=executor, timeout=timeout_or(TIMEOUT, variables),
                        warn_after=_seconds(variables, "MPITRAIN_WARN_AFTER", "60"),
                        finalize_timeout=_seconds(variables, "MPITRAIN_FINALIZE_TIMEOUT", "30"),
                        mapped_buffers=_switch(variables, "MPITRAIN_MAPPED_BUFFERS"),
                        triton=_switch(variables, "MPITRAIN_TRITON"),
-                       run_dir=variables.get("MPITRAIN_RUN_DIR", ""),
+                       run_dir="" if is_measuring else variables.get("MPITRAIN_RUN_DIR", ""),
                        native=variables.get("MPITRAIN_NATIVE", ""),
                        table=variables.get("MPITRAIN_TABLE", ""),
                        trace=trace_directory(variables),

@@ -295,7 +295,7 @@ def renew(timeout, **options):
 
 def _trace(world, directory):
     """Begin this rank's trace in `directory`, if one is given. Collective."""
-    if not directory:
+    if not directory or launch.is_measuring():
         return
     failed = ""
     try:

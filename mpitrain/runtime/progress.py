@@ -13,6 +13,7 @@ Standard library only; local: nothing here communicates.
 """
 
 import contextlib
+import errno
 import functools
 import json
 import math
@@ -76,7 +77,8 @@ class Progress:
         self._began = self._shown = clock()
         self._last = (first, 0, 0.0, self._began)     # step, count, exposed seconds, time
         self._pending = False                         # a live line stands without its newline
-        self._file = None if self._silent or path is None else _append(path)
+        writes = not (self._silent or path is None or launch.is_measuring())
+        self._path, self._file = path, _append(path) if writes else None
 
     def __enter__(self):
         return self
@@ -121,7 +123,8 @@ class Progress:
             row = {"kind": kind, "time": round(time.time(), 3), **finite}
             if attempts.own is not None:  # a rank of an earlier attempt may wake up and write
                 row.setdefault("launch", attempts.own.id[:8])
-            self._file.write(json.dumps(row) + "\n")
+            with _naming(self._path):
+                self._file.write(json.dumps(row) + "\n")
 
     @property
     def seconds(self):
@@ -134,8 +137,9 @@ class Progress:
             print(file=self._stream, flush=True)
             self._pending = False
         if self._file is not None:
-            self._file.close()
-            self._file = None
+            file, self._file = self._file, None
+            with _naming(self._path):
+                file.close()
 
     def _show(self, text):
         if not self._live:
@@ -172,17 +176,26 @@ def duration(seconds):
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
+@contextlib.contextmanager
+def _naming(path):
+    """Turn an OSError into a UsageError that names `path`."""
+    try:
+        yield
+    except OSError as error:
+        _mended.discard(path)  # a line may be torn
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+        remedy = "free some space, or " * is_full + "choose a directory that can be written"
+        raise UsageError(f"cannot write {path!r} ({error.strerror}); {remedy}") from None
+
+
 def _append(path):
     """Open `path` for appending lines, its folder made if need be."""
-    try:
+    with _naming(path):
         os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
         # The user's own link or FIFO is meant, and so is /dev/stdout; another user's is not.
         own = os.path.lexists(path) and os.lstat(path).st_uid in (0, os.geteuid())
         file = open(path, "a", buffering=1, encoding="utf-8",  # noqa: SIM115
                     opener=None if own else filesystem.open_regular)
-    except OSError as error:
-        raise UsageError(f"cannot write {path!r} ({error.strerror}); "
-                         "choose a directory that can be written") from None
     if path not in _mended:  # `record` opens the file in every step
         _mended.add(path)
         _end_torn_line(path, file)

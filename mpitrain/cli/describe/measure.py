@@ -1,7 +1,8 @@
 """`mpitrain simulate measure`: records the layer times of a program, for `simulate step`.
 
-The program runs unchanged in one process for a few optimizer steps. Hooks record when each layer's
-forward starts and when each gradient is ready, synchronizing the GPU each time.
+The program runs unchanged in one process for a few optimizer steps, in which mpitrain saves and
+records nothing. Hooks record when each layer's forward starts and when each gradient is ready,
+synchronizing the GPU each time.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import TYPE_CHECKING
 
-from mpitrain import start
+from mpitrain import config, start
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.perfmodel.profiles import COLUMNS, Layer, Profile
 from mpitrain.errors import UsageError
@@ -174,6 +175,7 @@ def main(argv: list[str]) -> int:
     if script != "-m" and not (os.path.exists(script) or resources.find(script)):
         hint = "; put options before the file" if script.startswith("-") else ""
         raise UsageError(f"{script!r}: no such script in {os.getcwd()!r}{hint}")
+    config.prefer("MEASURING", "1")  # it stays set for the program's exit handlers
     profiler = run(args.program, args.steps)
     steps = profiler.steps[WARMUP:]
     if not steps or not (measured := layers(steps, profiler.names, profiler.nbytes)):

@@ -55,6 +55,8 @@ def measured(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])  # a program stays it
     monkeypatch.setattr(sys, "argv", list(sys.argv))
     monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setenv("MPITRAIN_MEASURING", "")  # so that it is removed afterwards
+    monkeypatch.delenv("MPITRAIN_MEASURING")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text(PROGRAM)
     return lambda *words: main(["simulate", "measure", *words])
@@ -109,3 +111,17 @@ optimizer ="""
     profile = profiles.read("mine.csv")
     assert (profile.nbytes, profile.forward, profile.backward) == (128, 4.0 + 2 * 11.0, 7.0)
     assert "mpitrain advise --profile mine.csv --ddp" in capsys.readouterr().out
+
+
+def test_a_measured_program_leaves_its_run_as_it_is(measured, tmp_path, monkeypatch):
+    (run := tmp_path / "run").mkdir()
+    monkeypatch.setenv("MPITRAIN_RUN_DIR", str(run))
+    start = """
+import mpitrain as mt
+from mpitrain.comm.alone import Alone
+mt.record("run", 1, loss=1.0)
+mt.Ending(Alone(), signals=False).done()
+"""
+    (tmp_path / "train.py").write_text(start + PROGRAM)
+    assert measured("mine.csv", "train.py", "100") == 0
+    assert not list(run.iterdir())

@@ -7,7 +7,7 @@ import pytest
 
 from mpitrain.errors import UsageError
 from mpitrain.runtime import attempts
-from mpitrain.runtime.progress import Progress, duration, metric
+from mpitrain.runtime.progress import Progress, duration, metric, record
 
 
 class Clock:
@@ -121,3 +121,9 @@ def test_rows_name_their_attempt_unless_a_metric_has_that_name(tmp_path, monkeyp
         progress.record("step", step=2, launch=0.5)
     rows = map(json.loads, path.read_text().splitlines())
     assert [row["launch"] for row in rows] == ["01234567", 0.5]
+
+
+def test_a_full_disk_is_named(tmp_path):
+    (tmp_path / "metrics.jsonl").symlink_to("/dev/full")
+    with pytest.raises(UsageError, match=r"metrics.jsonl' \(No space left.*free some space"):
+        record(tmp_path, 1, loss=1.0)
