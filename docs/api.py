@@ -38,7 +38,8 @@ SECTIONS = {  # names below `mpitrain`
     "Transformers and Lightning": "transformers.train transformers.synchronize "
     "lightning.MPITrainStrategy lightning.last_checkpoint",
     "Data": "Sampler HDF5Dataset data.Seeded Loop check_data",
-    "Checkpoints and preemption": "Checkpoints SharedRun should_stop protect_workers Ending "
+    "Checkpoints and preemption": "Checkpoints SharedRun should_stop should_save "
+    "protect_workers Ending "
     "note_step",
     "Logging": "record Progress trace.span",
     "Compressors": "BF16 FP16 Int8 Int4 Int1 QSGD TernGrad Natural Sign EFSign OneBit TopK FastSGD "

@@ -23,7 +23,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
         broadcast_optimizer_state,
         broadcast_parameters,
     )
-    from mpitrain.comm.stopping import should_stop
+    from mpitrain.comm.stopping import should_save, should_stop
     from mpitrain.comm.world import init, is_initialized, shutdown
     from mpitrain.compressors import (
         BF16,
@@ -85,7 +85,7 @@ _HOMES = {
     "checkpoint.checkpoints": "Checkpoints",
     "comm.communicator": "Communicator",
     "comm.replicas": "average_parameters broadcast_optimizer_state broadcast_parameters",
-    "comm.stopping": "should_stop",
+    "comm.stopping": "should_save should_stop",
     "comm.world": "init is_initialized shutdown",
     "compressors": "BF16 DGC FP16 QSGD EFSign FastSGD GTopK Int1 Int4 Int8 Natural "
                    "OneBit PowerSGD RandomK ScaleCom Sign TernGrad Threshold TopK",
@@ -119,7 +119,7 @@ __all__ = [
     "LAMB", "LARS", "SharedRun",
     "LASG", "FastSGD", "SparseLoCo", "average_parameters", "protect_workers", "Int1",
     "OneBitDiLoCo", "LeanDiLoCo",
-    "note_step", "record", "should_stop", "shutdown", "errors", "__version__",
+    "note_step", "record", "should_save", "should_stop", "shutdown", "errors", "__version__",
 ]
 
 _compat.install()

@@ -59,7 +59,7 @@ while step < 16 and not stop:
     optimizer.step()
     step += 1
     stop = mt.should_stop()
-    if stop or step % 8 == 0:
+    if stop or mt.should_save() or step % 8 == 0:
         if saving:
             saving.result()
         method.synchronize()  # a stop may come within a round

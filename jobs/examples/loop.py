@@ -49,7 +49,7 @@ for epoch in sampler.epochs(10):
         if step % 100 == 0:
             mt.record("runs/mine", step, loss=loss)  # for `mpitrain report runs/mine`
         stop = mt.should_stop()  # turns True on all ranks in the same step
-        if step % 1000 == 0 or stop:
+        if step % 1000 == 0 or stop or mt.should_save():
             checkpoints.save(step, model=model, optimizer=optimizer, data=sampler)
         if stop:
             if comm.rank == 0:

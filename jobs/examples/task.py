@@ -44,7 +44,7 @@ def batches(
             yield [tensor.to(device) for tensor in batch]
             step += 1
             stop = mt.should_stop()
-            if stop or step % len(sampler) == 0:
+            if stop or mt.should_save() or step % len(sampler) == 0:
                 checkpoints.save(step, **parts)
                 if sampler.rank == 0:
                     print(f"saved step {step} in {directory}; {method.traffic}")

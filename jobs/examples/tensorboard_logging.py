@@ -40,7 +40,7 @@ for _ in sampler.epochs(2):
             writer.add_scalar("loss", loss.item(), step)  # of rank 0's batch
             writer.add_scalar("sent_bytes", optimizer.traffic.sent - sent, step)
         stop = mt.should_stop()
-        if stop or step % len(sampler) == 0:
+        if stop or mt.should_save() or step % len(sampler) == 0:
             if writer:
                 writer.flush()  # or a crash could lose what was logged before the checkpoint
             checkpoints.save(step, model=net, optimizer=optimizer, data=sampler)

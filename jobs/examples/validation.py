@@ -62,8 +62,10 @@ for epoch in sampler.epochs(5):
         step += 1
         meter["total"] += loss.item()
         mt.record("runs/validation", step, loss=loss)
-        if mt.should_stop():
+        stop = mt.should_stop()
+        if stop or mt.should_save():
             checkpoints.save(step, **parts)
+        if stop:
             raise SystemExit
     with optimizer.averaged_model():  # matters with local steps
         error = validate()

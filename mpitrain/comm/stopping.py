@@ -34,9 +34,9 @@ import numpy
 from mpitrain import config
 from mpitrain._compat import renamed_arguments
 from mpitrain.comm import ranks
-from mpitrain.executors.engine.control import LOOK_EVERY
+from mpitrain.executors.engine.control import LOOK_EVERY, count_save_requests, taken_save_requests
 from mpitrain.runtime import worker_signals
-from mpitrain.runtime.preemption import outcome, resumes
+from mpitrain.runtime.preemption import outcome, resumes, stop_flag
 from mpitrain.runtime.preemption.ending import SIGNALS, Ending
 
 # Calls that are further apart wait for their own all-reduce. Answering a call later would use up
@@ -58,7 +58,7 @@ def should_stop(comm: Any = None) -> bool:
     previous handler, except where one request can arrive twice: in a batch job, and for SIGTERM
     under torchrun.
 
-    Each call starts a 16-byte all-reduce and reads that of the call before, so a request shows one
+    Each call starts a 24-byte all-reduce and reads that of the call before, so a request shows one
     call late, and a rank waits only for ranks that are a whole call behind. While calls are more
     than 10 s apart, they are not late. In an interactive session of one process, only one call
     returns True.
@@ -86,6 +86,24 @@ def should_stop(comm: Any = None) -> bool:
     if monitor.comm.size == 1 and monitor._ending._is_cell_over(stop):
         _monitors.pop(key).close()
     return stop
+
+
+def should_save(comm: Any = None) -> bool:
+    """Return whether `mpitrain jobs save-now` has asked the program to save and continue.
+
+    Call it on all ranks, in a loop that calls `should_stop`. The request comes with the all-reduce
+    of that call, so this one does not communicate. It returns True once for each request.
+
+    Args:
+        comm: As given to `should_stop`.
+
+    Example:
+        stop = mt.should_stop()
+        if stop or mt.should_save() or step % 1000 == 0:
+            checkpoints.save(step, model=model, optimizer=optimizer)
+    """
+    monitor = _monitors.get(ranks.resolve(comm, together=True) or StopMonitor)
+    return monitor is not None and monitor.should_save()
 
 
 class StopMonitor:
@@ -117,7 +135,9 @@ class StopMonitor:
         self._owns_ending = self._ending is not before
         if threading.current_thread() is threading.main_thread():
             self._ending.catch(SIGNALS)
-        self._flags = numpy.zeros(2, numpy.int64)  # stop, and whether calls are far apart
+        self._flags = numpy.zeros(3, numpy.int64)  # stop, whether calls are far apart, and save
+        self._save_requests = taken_save_requests()  # that rank 0 has seen
+        self._is_save_due = False
         torch = sys.modules.get("torch")  # a Communicator works without it
         self._operand = torch.from_numpy(self._flags) if torch else self._flags
         self._work: Any = None
@@ -138,6 +158,12 @@ class StopMonitor:
             self.outcome = self._ending.decide()
             self._ending._heed(self.outcome)
         return self.outcome is not None
+
+    def should_save(self) -> bool:
+        """Return whether to save and continue; see `mpitrain.should_save`. Local."""
+        stop_flag.announce_saves(self.comm.rank)
+        is_due, self._is_save_due = self._is_save_due, False
+        return is_due
 
     def inherit(self, earlier: StopMonitor) -> None:
         """Keep the requests that reached a monitor of the same run, except in a notebook. Local."""
@@ -189,14 +215,15 @@ class StopMonitor:
         now = self._clock()
         gap, self._called_at = now - self._called_at, now
         self._ending.look()
-        requested = self._requested(now)
+        requested, save = self._requested(now)
         if gap == math.inf and self._ending.reasons == {"limit"}:
             requested = False  # however short the job, each start must train for one step
         if self._channel is None:
+            self._is_save_due |= save
             return requested
         if self._work is not None and self._wait():
             return True
-        self._flags[:] = requested, gap > SLOW_SECONDS
+        self._flags[:] = requested, gap > SLOW_SECONDS, save
         self._work = self._channel.all_reduce(self._operand, "max", what="should_stop()")
         return self._slow and self._wait()
 
@@ -204,12 +231,15 @@ class StopMonitor:
         work, self._work = self._work, None
         work.wait()
         self._slow = bool(self._flags[1])
+        self._is_save_due |= bool(self._flags[2])
         return bool(self._flags[0])
 
-    def _requested(self, now: float) -> bool:
-        """Return this rank's flag. Only rank 0 reads the run directory, and not in every step."""
+    def _requested(self, now: float) -> tuple[bool, bool]:
+        """Return this rank's flags to stop and to save. Only rank 0 reads files, and not always."""
+        seen = self._save_requests
         if self._run_dir and now - self._checked_at >= LOOK_EVERY:
             self._checked_at = now
             if outcome.asked(self._run_dir) is not None:
                 self.comm.control.stop = True
-        return bool(self.comm.control.stop)
+            self._save_requests = count_save_requests(self._run_dir)
+        return bool(self.comm.control.stop), self._save_requests > seen

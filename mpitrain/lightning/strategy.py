@@ -588,6 +588,9 @@ class MPITrainStrategy(DDPStrategy):
             self._synchronize()  # for the hooks that run before our `on_train_end`
             return
         if not monitor.should_stop():
+            if monitor.should_save():
+                path = self._save(STOPPED)
+                rank_zero_info(f"mpitrain: asked to save; step {self._step} is saved in {path}")
             return
         # A resume from here would lack the outputs that hooks have collected in the epoch.
         hooks_are_due = ends_epoch(trainer) or validation_is_due(trainer)

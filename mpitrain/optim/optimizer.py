@@ -810,8 +810,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return stop_flag.read(self.comm)
 
     @property
+    @never_compile
     def save_requested(self) -> bool:
         """Whether any rank was asked, during the last step, to save a checkpoint and continue."""
+        stop_flag.announce_saves(self.comm.rank)
         return self._save_requests.in_last_step
 
     @property

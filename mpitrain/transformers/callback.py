@@ -70,6 +70,7 @@ class Callback(TrainerCallback):
         self._model: torch.nn.Module | None = None  # the DDP or FSDP2 model
         self._unsaved: dict[str, Any] | None = None  # the method's state, until Trainer takes it
         self._monitor: Any = None  # a StopMonitor during training
+        self._is_save_due = False  # `mpitrain jobs save-now` has asked for one
         self._stopping = False  # the ranks have agreed to stop after this step
         self._exits_on_save = False  # the save for that stop is the next one
         self.stopped_by_loop = False  # should_training_stop was set after a step or an epoch
@@ -260,11 +261,12 @@ class Callback(TrainerCallback):
             self._stopping = False
         else:
             self._stopping = self._monitor.should_stop()
+            self._is_save_due |= self._monitor.should_save()
         # After an epoch's last step, stop in on_epoch_end: a resumed run would skip that event.
         ends_epoch = float(state.epoch).is_integer()
-        if ends_epoch and (self._stopping or args.save_strategy == "epoch"):
+        if ends_epoch and (self._stopping or self._is_save_due or args.save_strategy == "epoch"):
             self._collect_method_state()  # so that an evaluation sees what will be saved
-        self._prepare(args, state, control, exits=self._stopping and not ends_epoch)
+        self._prepare(args, state, control, can_save=not ends_epoch)
 
     def note_epoch_end(self, ended: bool) -> None:
         if self._start.record:
@@ -273,7 +275,7 @@ class Callback(TrainerCallback):
     def on_epoch_end(
         self, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self._prepare(args, state, control, exits=self._stopping)
+        self._prepare(args, state, control, can_save=True)
 
     def on_log(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
         if self._log_due:  # another callback may just have requested a save or an evaluation
@@ -318,15 +320,16 @@ class Callback(TrainerCallback):
 
     # -- evaluating, saving and stopping ---------------------------------------------------------
 
-    def _prepare(self, args: Any, state: TrainerState, control: Any, exits: bool) -> None:
-        """Get ready for what follows a step or an epoch."""
+    def _prepare(self, args: Any, state: TrainerState, control: Any, can_save: bool) -> None:
+        """Get ready for what follows a step or an epoch. `can_save`: on a request from outside."""
         self._overrides.close()
         self._save_began = self._writing_began = time.monotonic()
         self._log_due = control.should_log
         self._unsaved = None
         self.stopped_by_loop = control.should_training_stop
-        self._exits_on_save = exits
-        if exits:
+        self._exits_on_save = can_save and self._stopping
+        if can_save and (self._stopping or self._is_save_due):
+            self._is_save_due = False
             control.should_save = True
             if args.save_strategy == "best":  # a worse metric would cancel the save
                 self._override("save_strategy", SaveStrategy.STEPS)

@@ -29,7 +29,7 @@ def main(argv):
     parser.add_argument("verb", metavar="{" + ",".join(VERBS) + "}",
                         help="status: progress and outcome; tail: the last output of a rank; why: "
                         "the last activity of each rank; stop: ask the program to save and exit; "
-                        "save-now: set optimizer.save_requested, and continue")
+                        "save-now: ask it to save and continue")
     parser.add_argument("run", help="the run directory: --run-dir of `mpitrain launch`; for "
                         "status and stop, also the directory of a shared run")
     parser.add_argument("--rank", type=int, default=0, help="with tail: the rank to show")
@@ -142,6 +142,18 @@ def _ask(name, what):
     return ask
 
 
+def _save_now(options):
+    """Ask for a save, unless the program would not notice."""
+    if left := outcome.read(options.run):
+        raise UsageError(f"the run in {options.run!r} has ended as {left.verdict!r}, so no program "
+                         "is there to save")
+    if not outcome.noted(options.run, outcome.SAVES_ON_REQUEST):
+        raise UsageError(f"the program in {options.run!r} cannot save on request, or has not made "
+                         "a step yet: it must save when mpitrain.should_save() returns True, in a "
+                         "loop that calls should_stop(); `mpitrain jobs stop` saves and ends it")
+    _ask("save", "save at the next step")(options)
+
+
 VERBS = {"status": _status, "tail": _tail, "why": _why,
          "stop": _ask(records.STOP, "save and end at the next step"),
-         "save-now": _ask("save", "save at the next step")}
+         "save-now": _save_now}

@@ -33,6 +33,7 @@ PATIENCE = 10.0   # seconds for the ranks to tell each other who is the odd one
 WORD = 8  # int64
 WISHES = 64  # values that a wish has
 FINGERPRINTS = 1 << 24  # values that a fingerprint has
+_taken = Counter()  # requests that this process has taken from the run directory, by file name
 
 
 class Word(NamedTuple):
@@ -73,6 +74,7 @@ class Control:
         self._apart = []       # those of them that are compared when they are settled only
         self._run_dir = run_dir if place[0] == 0 else ""
         self._looked = 0.0
+        self._save_requests = taken_save_requests()
         self._lookups = LookupCache(run_dir)
         self._buffer = numpy.zeros(WORD, numpy.int64)
         self._work = None
@@ -204,9 +206,25 @@ class Control:
         self._lookups.refresh()  # asked from another node, which NFS would tell a minute later
         if not self.stop and os.path.exists(os.path.join(self._run_dir, "stop")):
             self.stop = True
-        with contextlib.suppress(OSError):
-            os.unlink(os.path.join(self._run_dir, "save"))  # one request, one save
-            self.save = True
+        requests = count_save_requests(self._run_dir)
+        self.save |= requests > self._save_requests
+        self._save_requests = requests
+
+
+def count_save_requests(run_dir):
+    """Take the file `save`, if it exists; return how often this process has. On rank 0.
+
+    Each reader compares the count with its last, so that none takes a request from another.
+    """
+    with contextlib.suppress(OSError):
+        os.unlink(os.path.join(run_dir, "save"))  # one request, one save
+        _taken["save"] += 1
+    return taken_save_requests()
+
+
+def taken_save_requests():
+    """Return the last result of `count_save_requests`."""
+    return _taken["save"]
 
 
 def mix(digest, value):

@@ -10,6 +10,7 @@
     snapshot  the step that this start has loaded from a node-local snapshot, which is not saved
     signals   the numbers of the signals that the launcher has got, for `signals.Forwarder`
     heeded    how the program took the request to stop: `polled`, `signalled` or `unhandled`
+    saves-on-request   the program asks whether to save, so `jobs save-now` has an effect
     left      a rank has ended its program and communicates no more: why
     exit-code   75 or 76, if the program exited with that
     finalize-timeout   all ranks have finished, and one has given up MPI_Finalize; may say why
@@ -43,6 +44,7 @@ OUTCOME, SAVED, STARTS = "outcome", "saved", "starts"
 REQUEUES = "requeues"
 FINALIZE_TIMEOUT, SNAPSHOT = "finalize-timeout", "snapshot"
 SIGNALS, HEEDED, LEFT, EXIT_CODE = "signals", "heeded", "left", "exit-code"
+SAVES_ON_REQUEST = "saves-on-request"
 POLLED, SIGNALLED, UNHANDLED = "polled", "signalled", "unhandled"
 # The reason for a stop that a batch script may revise: schedulers also preempt by SIGTERM.
 TERMINATED = "ended by SIGTERM"
@@ -154,7 +156,8 @@ def signals(run_dir):
 
 def clear(run_dir):
     """Remove an earlier run's outcome; what was saved and started stays known."""
-    for name in (OUTCOME, FINALIZE_TIMEOUT, SIGNALS, HEEDED, LEFT, EXIT_CODE, SNAPSHOT):
+    for name in (OUTCOME, FINALIZE_TIMEOUT, SIGNALS, HEEDED, LEFT, EXIT_CODE, SNAPSHOT,
+                 SAVES_ON_REQUEST):
         remove(run_dir, name)
 
 

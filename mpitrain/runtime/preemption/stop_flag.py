@@ -4,11 +4,16 @@ Unlike that, a read does not communicate. The flag and its reason come with the 
 of the optimizer's step.
 """
 
+import atexit
+import functools
+import os
 import signal
 import threading
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from mpitrain import config
+from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.ending import SIGNALS, Ending
 from mpitrain.runtime.preemption.signals import WARNINGS, polling
 
@@ -31,6 +36,14 @@ def read(comm: Any) -> bool:
         if ending._is_cell_over(word.stop):
             ending._reset()
     return polling.read(word.stop)
+
+
+@functools.cache
+def announce_saves(rank: int) -> None:
+    """Tell `mpitrain jobs save-now`, once, that this program asks whether to save. Local."""
+    if rank == 0 and (run_dir := config.environment().run_dir):
+        outcome.note(run_dir, outcome.SAVES_ON_REQUEST, "yes")
+        atexit.register(outcome.remove, os.path.abspath(run_dir), outcome.SAVES_ON_REQUEST)
 
 
 def _free_signals() -> list[signal.Signals]:

@@ -188,5 +188,6 @@ def test_links_and_fifos_in_a_run_directory_are_not_used(tmp_path, kind):
     logs.Logs(run, "title").line(0, "text")
     outcome.note_signal(run, 15)
     assert not records.failures(run) and outcome.signals(run) == [15]
+    outcome.note(run, outcome.SAVES_ON_REQUEST, "yes")
     assert jobs.main(["stop", str(run)]) == jobs.main(["save-now", str(run)]) == 0
     assert notes.read_text() == "mine" and (run / "stop").is_file() and (run / "save").is_file()

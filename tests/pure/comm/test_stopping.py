@@ -10,12 +10,14 @@ import threading
 import pytest
 
 import mpitrain as mt
+from mpitrain.cli.launcher import jobs
 from mpitrain.cli.launcher.verdict import decide
 from mpitrain.comm import stopping, threaded
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.stopping import StopMonitor
+from mpitrain.executors.engine import control
 from mpitrain.runtime.cause import Cause
-from mpitrain.runtime.preemption import ending, outcome, signals
+from mpitrain.runtime.preemption import ending, outcome, signals, stop_flag
 from mpitrain.utils import native
 
 
@@ -165,3 +167,29 @@ def test_a_later_outcome_replaces_an_earlier_only_by_the_table(tmp_path, reporte
 def test_the_launcher_does_not_take_a_program_that_failed_for_done():
     cause = Cause(1, "node", "failed: exit code 3", "", 3)
     assert decide(outcome.Outcome("done"), 3, cause, {}, "").verdict == "failed"
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_all_ranks_see_a_request_to_save_once_though_an_optimizer_takes_the_file(tmp_path, size):
+    def program(comm):
+        call, answers = 0, []
+        monitor = StopMonitor(comm, clock=lambda: 1000 + call)
+        for call in range(8):
+            if (call, comm.rank) == (3, 0):
+                assert jobs.main(["save-now", str(tmp_path)]) == 0
+                control.count_save_requests(str(tmp_path))
+            assert not monitor.should_stop()
+            answers.append(monitor.should_save())
+        return answers
+
+    (tmp_path / "starts").touch()
+    with pytest.raises(mt.errors.UsageError, match=r"cannot save on request.*should_save\(\)"):
+        jobs.main(["save-now", str(tmp_path)])
+    stop_flag.announce_saves.cache_clear()
+    assert threaded.run(size, program) == [[call == 3 + (size > 1) for call in range(8)]] * size
+
+
+def test_should_save_follows_should_stop(tmp_path):
+    (tmp_path / "save").touch()
+    calls = mt.should_save, mt.should_stop, mt.should_save, mt.should_save
+    assert [call("self") for call in calls] == [False, False, True, False]
