@@ -49,6 +49,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Su
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import mpitrain as mt
+from mpitrain.comm.stopping import StopMonitor
 from mpitrain.lightning import MPITrainStrategy, last_checkpoint
 from mpitrain.lightning.history import append_history
 from mpitrain.runtime import attempts, launch
@@ -336,6 +337,13 @@ def stop_and_resume(name, method, loader, at, number=signal.SIGUSR1, kind=Module
     assert first.seen + second.seen == whole.seen, (name, first.seen, second.seen, whole.seen)
     assert first.validated + second.validated == whole.validated, name
     assert torch.equal(flat(second), flat(whole)), name
+
+
+def save_now():
+    with mock.patch.object(StopMonitor, "should_save", side_effect=[True] + [False] * 99):
+        trainer = fit("save-now", Module(), TOP_K)
+    assert trainer.code is None and trainer.global_step == STEPS * EPOCHS
+    assert Path(trainer.default_root_dir, "stopped-step=1.ckpt").exists()
 
 
 def resume():

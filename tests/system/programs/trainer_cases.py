@@ -36,6 +36,7 @@ from transformers import (
 
 import mpitrain as mt
 from mpitrain.checkpoint import experiment
+from mpitrain.comm.stopping import StopMonitor
 from mpitrain.runtime import attempts, launch
 from mpitrain.runtime.preemption import resumes
 from mpitrain.transformers import synchronize, train
@@ -239,6 +240,15 @@ def a_stopped_run_resumes_to_the_same_bits():
         steps = [stop(name, step, method) for step in (1, 6)]
         resumed = trained(make(name), **method)
         assert torch.equal(resumed, trained(make(f"straight{number}", save_at(*steps)), **method))
+
+
+@case
+def a_request_to_save_is_heeded_within_an_epoch_and_at_its_end():
+    with mock.patch.object(StopMonitor, "should_save", side_effect=[False, True] * 2 + [False] * 9):
+        expected = trained(make("save-now", save_strategy="no"), **DILOCO)
+    saved = sorted(path.name for path in (FOLDER / "save-now").glob("checkpoint-*"))
+    assert saved == ["checkpoint-2", "checkpoint-4"], saved
+    assert torch.equal(expected, trained(make("save-at", save_at(2, 4)), **DILOCO))
 
 
 @case
