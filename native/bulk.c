@@ -1,4 +1,5 @@
-/* Many bytes at once: CRC32 of blocks, of memory or of a file while it is read, and copies.
+/* Many bytes at once: CRC32 of blocks, of memory or of a file while it is read, a search for NaN
+ * in the same pass, and copies.
  *
  * The polynomial is that of IEEE 802.3, as zlib and gzip have it, so that a checkpoint can be
  * verified without this file. It knows nothing of checkpoints: who calls it, and what is done
@@ -153,9 +154,62 @@ uint32_t mt_crc32_by(int64_t number, uint32_t crc, const void *data, int64_t nby
     return ~ways[number](~crc, data, nbytes);
 }
 
+/* A search for NaN in floats of any width, 64 bits at a time. Both constants repeat an element's.
+ * An element is NaN if its magnitude is above that of infinity, and then the sum of its magnitude
+ * and `excess` reaches its sign bit. */
+struct nan_probe {
+    uint64_t magnitude;  /* all bits but the sign */
+    uint64_t excess;     /* `magnitude` less the bits of infinity */
+    uint64_t found;      /* not 0 once a NaN was seen */
+};
+
+static inline __attribute__((always_inline))
+void probe_words(struct nan_probe *probe, const uint8_t *data, int64_t nbytes)
+{
+    const uint64_t magnitude = probe->magnitude, excess = probe->excess;
+    uint64_t seen[32] = {0}, word;  /* so many sums do not wait for each other */
+    for (; nbytes >= 256; data += 256, nbytes -= 256)
+        for (int k = 0; k < 32; k++) {
+            memcpy(&word, data + 8 * k, 8);
+            seen[k] |= (word & magnitude) + excess;
+        }
+    for (; nbytes > 0; data += 8, nbytes -= 8) {
+        word = 0;
+        memcpy(&word, data, (size_t)(nbytes < 8 ? nbytes : 8));
+        probe->found |= ((word & magnitude) + excess) & ~magnitude;
+    }
+    for (int k = 0; k < 32; k++) probe->found |= seen[k] & ~magnitude;
+}
+
+#if defined(__x86_64__)
+__attribute__((target("avx512f")))
+static void probe_avx512(struct nan_probe *probe, const uint8_t *data, int64_t nbytes)
+{
+    probe_words(probe, data, nbytes);
+}
+
+__attribute__((target("avx2")))
+static void probe_avx2(struct nan_probe *probe, const uint8_t *data, int64_t nbytes)
+{
+    probe_words(probe, data, nbytes);
+}
+#endif
+
+/* Sets probe->found if the whole elements at `data` hold a NaN. */
+void mt_probe(struct nan_probe *probe, const void *data, int64_t nbytes)
+{
+#if defined(__x86_64__)
+    if (__builtin_cpu_supports("avx512f")) probe_avx512(probe, data, nbytes);
+    else if (__builtin_cpu_supports("avx2")) probe_avx2(probe, data, nbytes);
+    else
+#endif
+        probe_words(probe, data, nbytes);
+}
+
 /* Puts the CRC32 of the k-th `block` bytes of data into sums[k], the last of which may be shorter;
- * copies the data to `copy`, unless that is NULL. */
-void mt_sums(const void *data, int64_t nbytes, int64_t block, uint32_t *sums, void *copy)
+ * copies the data to `copy` and searches it with `probe`, unless these are NULL. */
+void mt_sums(const void *data, int64_t nbytes, int64_t block, uint32_t *sums, void *copy,
+             struct nan_probe *probe)
 {
     way *const sum = fastest();
     for (int64_t start = 0; start < nbytes; start += block) {
@@ -166,6 +220,7 @@ void mt_sums(const void *data, int64_t nbytes, int64_t block, uint32_t *sums, vo
             int64_t length = end - at < PIECE ? end - at : PIECE;
             if (copy) memcpy((uint8_t *)copy + at, piece, (size_t)length);
             crc = sum(crc, piece, length);
+            if (probe) mt_probe(probe, piece, length);
         }
         sums[start / block] = ~crc;
     }
@@ -175,20 +230,25 @@ void mt_sums(const void *data, int64_t nbytes, int64_t block, uint32_t *sums, vo
  * the same `room` bytes at `scratch`, and summed while it is in cache. Returns the bytes that were
  * read, fewer than nbytes where the file ends; -errno if it cannot be read. */
 int64_t mt_sums_of_file(int descriptor, int64_t offset, int64_t nbytes, int64_t block,
-                        uint32_t *sums, void *scratch, int64_t room)
+                        uint32_t *sums, void *scratch, int64_t room, struct nan_probe *probe)
 {
     way *const sum = fastest();
     uint32_t crc = ~0u;
     for (int64_t at = 0; at < nbytes;) {
         int64_t end = at - at % block + block;  /* of this block */
         if (end > nbytes) end = nbytes;
-        ssize_t got = pread(descriptor, scratch, (size_t)(end - at < room ? end - at : room),
-                            (off_t)(offset + at));
-        if (got < 0 && errno == EINTR) continue;
-        if (got < 0) return -errno;
-        if (got == 0) return at;
-        crc = sum(crc, scratch, got);
-        at += got;
+        int64_t length = end - at < room ? end - at : room;
+        for (int64_t filled = 0; filled < length;) {  /* a short read may end within an element */
+            ssize_t got = pread(descriptor, (uint8_t *)scratch + filled, (size_t)(length - filled),
+                                (off_t)(offset + at + filled));
+            if (got < 0 && errno == EINTR) continue;
+            if (got < 0) return -errno;
+            if (got == 0) return at + filled;
+            filled += got;
+        }
+        crc = sum(crc, scratch, length);
+        if (probe) mt_probe(probe, scratch, length);
+        at += length;
         if (at == end) {
             sums[(at - 1) / block] = ~crc;
             crc = ~0u;

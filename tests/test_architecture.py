@@ -28,7 +28,7 @@ LAYERS = [
 ]
 CLI_LAYERS = [  # the same rule within cli/
     {"common"},
-    {"launcher", "submit"},
+    {"launcher", "submit", "rollback"},
     {"perfmodel", "reports"},
     {"bench", "preflight", "describe"},
     {"doctor", "advise"},

@@ -3,12 +3,14 @@
 Without this a rank that fails leaves the others waiting in the next collective call.
 """
 
+import errno
 from contextvars import ContextVar
 
 from mpitrain import errors
 
 works_alone = ContextVar("works_alone", default=False)  # whether the running function has one rank
 OURS = errors.Error, errors.ResultWarning  # keep their class; the second if a filter raises it
+NO_ROOM = errno.ENOSPC, errno.EDQUOT, errno.EFBIG
 
 
 def on_all(comm, function, kind):
@@ -40,6 +42,14 @@ def described(error):
     return text if isinstance(error, OURS) else f"{type(error).__name__}: {text}"
 
 
+def explained(error):
+    """Return why a save has failed, with the remedy if there was no room."""
+    if getattr(error, "errno", None) not in NO_ROOM:
+        return described(error)
+    return (f"{described(error)}; the save has failed, and older checkpoints are untouched. Free "
+            "some space, or raise the quota or `ulimit -f`")
+
+
 def _run(comm, function, kind):
     token = works_alone.set(comm.size == 1)
     try:
@@ -48,7 +58,8 @@ def _run(comm, function, kind):
     except Exception as error:  # noqa: BLE001 - whatever it is, the others must hear of it
         kind = type(error) if isinstance(error, OURS) else kind
         where = f"rank {comm.rank} of {comm.size}: " if comm.size > 1 else ""
-        return None, (kind, where + described(error)), error
+        text = explained(error) if kind is errors.SaveFailed else described(error)
+        return None, (kind, where + text), error
     finally:
         works_alone.reset(token)
 

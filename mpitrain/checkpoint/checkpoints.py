@@ -3,6 +3,7 @@
 import contextlib
 import importlib.util
 import os
+import threading
 import time
 
 from mpitrain import trace
@@ -12,14 +13,22 @@ from mpitrain.checkpoint.contents import (
     divided,
     dtensors,
     hyperparameters,
+    methods,
     names,
     per_rank,
     streams,
+    trained,
 )
 from mpitrain.checkpoint.contents.save_check import find_refusals, watch_optimizers
 from mpitrain.checkpoint.contents.training_state import TrainingState
-from mpitrain.checkpoint.format.layout import file_name, step_of
-from mpitrain.checkpoint.load import is_resume, load_parts, newest_sound
+from mpitrain.checkpoint.format.layout import ARGUMENTS, file_name, part_labels
+from mpitrain.checkpoint.load import (
+    is_resume,
+    load_parts,
+    newest_sound,
+    open_verified,
+    with_methods,
+)
 from mpitrain.checkpoint.reading.opening import Lister
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
@@ -29,6 +38,7 @@ from mpitrain.checkpoint.storage.claims import Claims
 from mpitrain.checkpoint.storage.directory import LOG, Directory
 from mpitrain.checkpoint.storage.prune import Pruner
 from mpitrain.checkpoint.storage.removal import Removal
+from mpitrain.checkpoint.storage.retention import OF_DIRECTORY
 from mpitrain.checkpoint.writing import collective, exchange
 from mpitrain.checkpoint.writing.background import Background
 from mpitrain.checkpoint.writing.gather import Gather
@@ -36,8 +46,17 @@ from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.ranks import REMEDY, in_job
 from mpitrain.config import check_choice, environment
-from mpitrain.errors import Broken, Disagreement, PeerFailed, SaveFailed, Timeout, UsageError
-from mpitrain.runtime import handled, steps
+from mpitrain.errors import (
+    Broken,
+    Disagreement,
+    Diverged,
+    PeerFailed,
+    SaveFailed,
+    Timeout,
+    Unreadable,
+    UsageError,
+)
+from mpitrain.runtime import handled, launch, steps
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.utils import filesystem
 from mpitrain.utils.dtensors import reshard
@@ -45,6 +64,7 @@ from mpitrain.utils.log import log_result
 
 POLL = 0.05  # seconds between two looks at a save that is under way
 SLOW = 0.1   # seconds of waiting for an earlier save that are logged
+CLEAN_UP = 5.0  # seconds that removing the files of a failed background save may hold up its error
 
 
 class Checkpoints:
@@ -55,15 +75,19 @@ class Checkpoints:
     An old checkpoint is removed only after a newer one has been read back and verified. That costs
     one read of a checkpoint for every `keep` saves.
 
+    A run deletes only the checkpoints that it has saved, in this start or an earlier one, and those
+    of a directory that it has loaded from. Its first save moves any others to `other-run-*`.
+
     Args:
         directory: A directory that all ranks share. Created if missing.
-        keep: How many to keep, or None for all. Pinned ones and the two newest valid ones stay.
+        keep: How many to keep, or None for all. Default: as in the directory's last save, or 3.
+            Pinned ones stay, the two newest valid ones, and the newest with an optimizer.
         mode: "shared" (one file), "sharded" (one per rank, which avoids lock contention) or
             "collective" (one file, through parallel HDF5).
         comm: The ranks, as for `Sampler`. Under torchrun each process works alone by default,
             until it passes DTensors or a method's state. From then on all ranks of torch's default
             group take part, as they always do in `should_stop`.
-        keep_every: Also keep every step that is a multiple of this.
+        keep_every: Pin every step that is a multiple of this.
         coherent: Whether several nodes can safely write one file; if not, as on NFS, rank 0 writes
             alone. Default: True on Lustre, GPFS, local file systems and a single node.
         local: A directory in each node's memory or on its disk, such as "/dev/shm", for `snapshot`.
@@ -73,7 +97,7 @@ class Checkpoints:
             `LeanDiLoCo` always does.
 
     Attributes:
-        skipped (list): `(name, reason)` of each damaged checkpoint that the last `load` skipped.
+        skipped (list): `(name, reason)` of each unsound checkpoint that the last `load` skipped.
         waited (float): Seconds spent waiting for earlier saves; if it grows, save less often.
 
     Raises:
@@ -83,7 +107,13 @@ class Checkpoints:
     Saving in the background:
         The writers outlive killed ranks, except under `--max-restarts`, but not a killed batch job.
         If they fail, and no `save`, `load` or `close` follows, the program exits with code 1. A
-        save of a lower step than the directory holds, other than 0, blocks.
+        save of a lower step than the directory holds, other than 0, blocks. A writer that makes no
+        progress is reported after MPITRAIN_WARN_AFTER, and fails the save after the timeout.
+
+    Saving a diverged state:
+        NaN is refused in the optimizer's parameters, unless they are frozen and have no state, and
+        in the state of optimizers and methods. Without `optimizer`, and for modules in `state`,
+        all parameters that require gradients count. Buffers and infinities do not.
 
     Types that are saved:
         Numbers, strings, enums, the standard containers and their subclasses keep their type.
@@ -132,10 +162,11 @@ class Checkpoints:
         `state_dict()`, because that could change the run.
 
     Loading with changed settings:
-        `keep_settings=True` keeps the settings that the objects had at their first `load`. If
-        the saved run never called `load`, the checkpoint may not tell an edit from a value that
-        training has moved. A warning then says which value is used. Options that need more
-        state, such as `amsgrad`, cannot be added. The learning rate continues like this:
+        A setting is edited if an object has another value at its first `load` than it had when
+        the saved run began. If that run never called `load`, the checkpoint may not tell an edit
+        from a value that training has moved. The saved value then stays; with
+        `keep_settings=True`, a warning says which is used. Options that need more state, such
+        as `amsgrad`, cannot be added. The learning rate continues like this:
 
         - A changed scheduler of torch is stepped from its start to the saved position.
         - A changed function of `LambdaLR` applies, with or without `keep_settings`.
@@ -167,13 +198,14 @@ class Checkpoints:
         unless the optimizer already holds a DTensor there.
     """
 
-    def __init__(self, directory, keep=3, mode="shared", comm=None, keep_every=None, coherent=None,
-                 local=None, keep_divided=False):
+    def __init__(self, directory, keep=OF_DIRECTORY, mode="shared", comm=None, keep_every=None,
+                 coherent=None, local=None, keep_divided=False):
         self._keep_divided = _checked_flag("keep_divided", keep_divided)
         if coherent is not None and type(coherent) is not bool:
             raise UsageError(f"coherent={coherent!r}: give True, False, or None to decide by the "
                              "type of the file system")
-        for option, value in (("keep", keep), ("keep_every", keep_every)):
+        for option, value in (("keep", 1 if keep == OF_DIRECTORY else keep),
+                              ("keep_every", keep_every)):
             if value is not None and (type(value) is not int or value < 1):
                 raise UsageError(f"{option}={value!r}: give an integer, at least 1, or None")
         if importlib.util.find_spec("h5py") is None:
@@ -185,26 +217,27 @@ class Checkpoints:
         if mode == "collective":
             collective.refuse(self._comm)
         self._directory = Directory(directory)
-        self._options = {"keep": keep, "keep_every": keep_every}
+        self._is_created = self._comm.rank == 0 and not os.path.exists(self._directory.path)
+        self._keep = keep, keep_every
         self._removal = Removal()
         self._claims = Claims(self._directory)
         if self._comm.rank == 0:
             self._claims.begin()
-        self._pruner = Pruner(self._directory, **self._options, remove=self._removal,
+        self._pruner = Pruner(self._directory, *self._keep, remove=self._removal,
                               defer=self._removal.run, claims=self._claims)
-        self._background = Background()
+        self._background = Background(getattr(self._comm, "timeout", None))
         self._streams = {}  # name -> of generators that belong to the program
         self._lister = Lister()
         self.skipped = []
         self.waited = 0.0
-        self._beyond = set()  # steps above what was saved, of which a warning has told
+        self._dropped = set()  # the parts that the program has set to False
         self._step = 0        # of the last load, save or snapshot
         self._has_written = False  # since the last load; step 0 does not count
         self._differing = []  # tensors that differ between ranks, of which a warning has told
         self._warned_of_blocking = self._warned_of_alone = False
         self._coherent = coherent
         self._choose_writers()
-        self._snapshots = None if local is None else Snapshots(
+        self._snapshots = None if local is None or launch.is_measuring() else Snapshots(
             self._comm, self._directory, self._pruner, local, self._finish,
             self._background.abandon, self._claims.protected)
         there = self._directory.checkpoints() if self._comm.rank == 0 else ()
@@ -235,43 +268,91 @@ class Checkpoints:
             state: Further stateful objects or dicts by name, as in `{"ema": ema}`. Saved per rank.
                 One with `collective_state = True`, as from `register_compression`, is stored once:
                 all ranks call its `full_state_dict()` before model and optimizer are read.
+                A method that is registered on `model` is saved with the optimizer, unasked.
 
         Raises:
+            Diverged: If a trained parameter or its optimizer state holds NaN. The file is then the
+                only one in the subfolder `diverged`, and replaces or removes no checkpoint.
             UsageError: If a value cannot be stored.
             Disagreement: If the ranks differ in the step, or in names or shapes.
-            SaveFailed: If writing fails, or another running job has saved this step. Older
-                checkpoints stay intact.
+            SaveFailed: If writing fails, another running job saves in the directory, or the step
+                has a checkpoint with more parts. Older checkpoints stay intact.
         """
         _check_step(step)
         steps.note_step(step)
-        scheduler, state = per_rank.with_schedulers(scheduler, state)
-        self._prepare(model, state)
-        optimizer = names.as_one_optimizer(optimizer)
+        if not blocking and self.mode == "collective":
+            raise UsageError("blocking=False cannot be used with mode='collective', because the "
+                             "background writer processes have no MPI; use mode='shared'")
+        parts = self._parts_to_save(model, optimizer, scheduler, scaler, data, extra, state)
+        if not launch.is_measuring():
+            with self._keeping_sound_snapshot():
+                self._save(step, parts, blocking)
+        return self._directory.file(file_name(step))
+
+    def _save(self, step, parts, blocking):
         begun = time.monotonic()
         self._finish()
         if self._directory.read_only:
             self._choose_writers(required=True)
-        parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
-                 "data": data, "extra": extra, "state": state, "streams": self._streams,
-                 "differing": self._differing}
-        if not blocking and self.mode == "collective":
-            raise UsageError("blocking=False cannot be used with mode='collective', because the "
-                             "background writer processes have no MPI; use mode='shared'")
+        labels = _labels(parts)
+        on_root(self._comm, lambda: self._check_replaceable(file_name(step), labels), SaveFailed)
         if self._comm.rank == 0:
             resumes.note_checkpoints_save(self._directory.path, step, is_resume(parts))
-        if not blocking and self._can_hand_over(model):
-            return self._hand_over(step, parts)
+            self._claims.note_save(step)
+        if not blocking and self._can_hand_over(parts["model"]):
+            self._hand_over(step, parts, labels)
+            return
         name = save_now(self._comm, self._directory, self.mode, step, parts, self._single_writer,
                         lambda path: self._pruner.before_commit(path, file_name(step)))
         self._continue_at(step)
         self._comm.note_step(step, saved=True)
         if self._comm.rank == 0:
             with self._comm.announce("removing old checkpoints"):
-                self._pruner.after_commit(name, step, self._comm.size, time.monotonic() - begun)
+                self._pruner.after_commit(name, step, self._comm.size, time.monotonic() - begun,
+                                          labels)
         if self._snapshots:
             self._snapshots.saved(step)
         self._gather_pieces(parts)
-        return self._directory.file(name)
+
+    def _parts(self, model, optimizer, scheduler, scaler, data, extra, state):
+        """Return the arguments of `save` or `load` by name, with False as None."""
+        droppable = {"scheduler": scheduler, "scaler": scaler}
+        self._dropped |= {name for name, part in droppable.items() if part is False}
+        scheduler, scaler = (None if part is False else part for part in droppable.values())
+        scheduler, state = per_rank.with_schedulers(scheduler, state)
+        return {"model": model, "optimizer": names.as_one_optimizer(optimizer),
+                "scheduler": scheduler, "scaler": scaler, "data": data, "extra": extra,
+                "state": state}
+
+    def _parts_to_save(self, *arguments):
+        parts = self._parts(*arguments)
+        self._prepare(parts["model"], parts["state"])
+        return {**parts, "state": methods.for_save(parts, self._comm.size),
+                "streams": self._streams, "differing": self._differing}
+
+    def _check_replaceable(self, name, labels):
+        """Raise SaveFailed if this run has a checkpoint `name` with parts that are not `labels`."""
+        if not os.path.exists(self._directory.file(name)):
+            return
+        self._directory.history.refresh()
+        if not self._claims.owns(name) or name in self._directory.abandoned():
+            return
+        lost = [label for label in self._pruner.parts_of(name) if label not in labels
+                and label.removeprefix("state['").partition("[")[0] not in self._dropped]
+        if lost and name not in dict(self.skipped):
+            raise SaveFailed(f"{self._directory.file(name)} also holds {', '.join(lost)}, which "
+                             "this save would lose: pass the same parts, or save in another "
+                             "directory")
+
+    @contextlib.contextmanager
+    def _keeping_sound_snapshot(self):
+        """At a divergence, save the newest snapshot: no restart follows that could load it."""
+        try:
+            yield
+        except Diverged:
+            if self._snapshots:
+                self._snapshots.save_newest()
+            raise
 
     def _gather_pieces(self, parts):
         if not self._keep_divided:
@@ -303,28 +384,48 @@ class Checkpoints:
         Raises:
             UsageError: If there is no `local`, or a value cannot be stored.
             Disagreement: If the ranks differ in the step, or in names or shapes.
-            SaveFailed: If the launcher has replaced these ranks by those of a new attempt.
+            Diverged: As `save` does. The snapshot before it is then saved as a checkpoint.
+            SaveFailed: If the launcher has replaced these ranks by those of a new attempt, or
+                another running job saves in the directory.
         """
+        if launch.is_measuring():
+            return None
         if self._snapshots is None:
             raise UsageError("snapshot() needs a directory on each node: give Checkpoints "
                              "local='/dev/shm', or call save()")
         _check_step(step)
         steps.note_step(step)
-        scheduler, state = per_rank.with_schedulers(scheduler, state)
-        self._prepare(model, state)
-        path = self._snapshots.take(step, {
-            "model": model, "optimizer": names.as_one_optimizer(optimizer),
-            "scheduler": scheduler, "scaler": scaler, "data": data, "extra": extra, "state": state,
-            "streams": self._streams, "differing": self._differing})
-        self._gather_pieces({"optimizer": names.as_one_optimizer(optimizer), "state": state})
+        parts = self._parts_to_save(model, optimizer, scheduler, scaler, data, extra, state)
+        with self._keeping_sound_snapshot():
+            return self._snapshot(step, parts)
+
+    def _snapshot(self, step, parts):
+        is_first = bool(step) and not self._has_written
+        if is_first:  # later ones spare the file system
+            on_root(self._comm, lambda: self._claims.check(file_name(step)), SaveFailed)
+        try:
+            path = self._snapshots.take(step, parts)
+        except Diverged:
+            path = False
+        if path is False:  # this keeps the state for debugging, and raises with the whole message
+            self._save(step, parts, blocking=True)
+            return None
+        self._gather_pieces(parts)
         if self._snapshots.newest_step == step:  # it was not dropped
             if step < self._step:
                 self._finish()
-            if step < self._step or not self._has_written:  # otherwise spare the file system
+            if is_first and on_root(self._comm, lambda: self._take_over(step), SaveFailed):
+                self._snapshots.set_back(step)
+            if step < self._step or is_first:
                 self._continue_at(step)
             self._step = step or self._step
         self._comm.note_step(step, saved=True)  # for the status page only
         return path
+
+    def _take_over(self, step):
+        """Move other runs' checkpoints aside for a first snapshot; return if there were any."""
+        self._claims.note_save(step)
+        return self._claims.clear_others(file_name(step))
 
     def add_stream(self, name, generator):
         """Include a random generator in later saves and loads. Local.
@@ -337,51 +438,64 @@ class Checkpoints:
         self._streams[name] = streams.stream(name, generator, self._streams)
 
     def load(self, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
-             extra=None, verify=True, state=None, keep_settings=None):
-        """Load the newest valid checkpoint in place, and return its step, or 0 if there is none.
+             extra=None, verify=True, state=None, keep_settings=None, step=None, required=False):
+        """Load the newest sound checkpoint in place, and return its step, or 0 if there is none.
 
         `model`, `optimizer`, `scheduler`, `scaler`, `data` and `state` are as in `save`, and the
         number of ranks may differ. With `local`, a complete snapshot is loaded if it is newer.
-        The class describes the special cases.
-
         The random generators are restored, which replaces earlier seeds, if you pass an optimizer
-        (also in `state`), a scheduler, a scaler or `data`. To use another seed, set it afterwards.
+        (also in `state`), a scheduler, a scaler or `data`. The class describes the special cases.
 
         Args:
             extra: A dict to update with the saved values.
-            verify: If False, skip the extra read that checks the data; corruption goes unnoticed.
-                Snapshots are always checked.
-            keep_settings: True keeps the settings with which the program has created its optimizers
-                and schedulers, and continues the new schedule at the saved step. By default the
-                checkpoint's apply, and rank 0 warns of those that differ; False omits the warning.
+            verify: If False, skip the extra read that finds corruption, and NaN in older files.
+            keep_settings: By default, the settings of optimizers and schedulers that you have
+                edited apply, and the new schedule continues at the saved step. False takes the
+                checkpoint's. True also takes the program's where no edit can be proved.
+            step: Load this step, even if it holds NaN. An automatic restart of a job that has
+                resumed from it continues from that job's newest save.
+            required: If True, raise where 0 would be returned for lack of a checkpoint.
 
         Raises:
-            Damaged: If all checkpoints are damaged.
-            Mismatch: If an object or the format does not match. The message says what was modified:
-                nothing, unless an object's own load logic has refused the state.
+            UsageError: If there is no checkpoint of `step`, or none at all and one is `required`.
+            Damaged: If all checkpoints are damaged; `Diverged` if the newest of them holds NaN.
+            Mismatch: If an object or the format does not match, or `optimizer` lacks its saved
+                scheduler or scaler; pass False to drop one. The message says what was modified.
             Unreadable: If a resource limit, a permission or an I/O error prevents reading. No older
                 checkpoint is tried then, because the newest may be intact.
         """
         if keep_settings is not None and type(keep_settings) is not bool:
             raise UsageError(f"keep_settings={keep_settings!r}: give True, False or None")
-        optimizer = names.as_one_optimizer(optimizer)
-        scheduler, state = per_rank.with_schedulers(scheduler, state)
-        parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler,
-                 "data": data, "extra": extra, "state": state}
-        self._prepare(model, state, is_training=is_resume(parts))
-        self._finish()
+        _checked_flag("required", required)
+        if step is not None:
+            _check_step(step)
+        parts = self._parts(model, optimizer, scheduler, scaler, data, extra, state)
+        self._prepare(model, parts["state"], is_training=is_resume(parts))
+        with self._keeping_sound_snapshot():
+            self._finish()
+        return self._load(parts, verify, keep_settings, step, required)
+
+    def _load(self, parts, verify, keep_settings, step, required):
+        optimizer, scheduler, data = parts["optimizer"], parts["scheduler"], parts["data"]
         self.skipped = []
         training = TrainingState(parts, self._streams)
         if hasattr(data, "follow_state"):
             data.follow_state(training)
         if hasattr(data, "follow_scheduler"):
             data.follow_scheduler(scheduler)
-        index, details = self._find(parts, verify)
+        index, details = self._find(parts, verify, step)
+        if index is None and required:
+            self._refuse_empty()
+        if index is not None and is_resume(parts):
+            parts["state"] = with_methods(self._comm, index, parts)
         self._step, self._has_written = index.step if index else 0, False
         if optimizer is not None or steps.current() is None:
             steps.note_loaded(index.step if index else 0)
         self._apply(index, parts, keep_settings)
         watch_optimizers(parts)
+        if self._comm.rank == 0:
+            is_whole = is_resume(parts) or not index or "/documents/optimizer" not in index.datasets
+            self._claims.end_load(index and index.step, is_resume(parts), is_whole, step)
         if index is None:
             for refusal in find_refusals(parts):
                 if self._comm.rank == 0:
@@ -394,7 +508,7 @@ class Checkpoints:
         if optimizer is not None:
             self._comm.note_step(index.step, saved=True)
         if self._comm.rank == 0:
-            self._note_load(index, details, parts, verify)
+            self._note_load(index, details, parts, verify, is_newest=step is None)
         return index.step
 
     @handled.noting
@@ -436,45 +550,67 @@ class Checkpoints:
         with contextlib.suppress(Disagreement, Timeout, PeerFailed, Broken):
             self.close()
 
-    def _find(self, parts, verify):
+    def _find(self, parts, verify, step):
         """Return the Index to load or None, and on rank 0 the details for the history."""
-        arguments = self._comm, self._directory, self.skipped, verify, self._lister
-        if self._snapshots is None:
-            return newest_sound(*arguments), {}
-        self._snapshots.begin_load()
-        index = newest_sound(*arguments, lambda step: self._snapshots.load_newer(step, parts))
-        return index, self._snapshots.end_load(index, self.skipped)
+        comm, directory, snapshots = self._comm, self._directory, self._snapshots
+        step, passed_over = on_root(
+            comm, lambda: self._claims.begin_load(step, is_resume(parts)), Unreadable)
+        if snapshots:
+            snapshots.begin_load(step)
+
+        def newer(than):
+            return snapshots.load_newer(than, parts) if snapshots else None
+
+        if step is None:
+            untrained = () if parts["model"] is None else trained.find_untrained(parts["model"])
+            index = newest_sound(comm, directory, self.skipped, verify, self._lister, newer,
+                                 passed_over, untrained)
+        elif not (index := newer(-1)):
+            on_root(comm, lambda: directory.require(step), Unreadable)
+            filesystem.LookupCache(directory.path).refresh()
+            index, _ = open_verified(comm, directory, step, verify, self._lister)
+        return index, snapshots.end_load(index, self.skipped) if snapshots else {}
+
+    def _refuse_empty(self):
+        """Raise UsageError, and leave no directory behind for a mistyped name."""
+        if self._is_created:
+            with contextlib.suppress(OSError):
+                os.rmdir(self._directory.path)
+        self._directory.read_only = True  # a save creates it again
+        raise UsageError(f"there is no checkpoint in {self._directory.path}, and required=True: "
+                         "give the directory that holds the files step-*.h5")
 
     def _apply(self, index, parts, keep_settings):
         """Load the checkpoint, if there is one, and compare its settings with the program's."""
         with self._comm.announce("a checkpoint"):
             settings = hyperparameters.settings_of(parts)
-        records = None if index is None else load_parts(self._comm, index, parts, self._streams)
+        records = None
         if index is not None:
+            records = load_parts(self._comm, index, parts, self._streams, self._dropped)
             self._gather_pieces(parts)
         with self._comm.announce("a checkpoint"):
             hyperparameters.resolve(settings, records, keep_settings, warns=self._comm.rank == 0)
 
-    def _note_load(self, index, details, parts, verified):
+    def _note_load(self, index, details, parts, verified, is_newest):
         """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""
         run_dir = environment().run_dir
-        self._claims.begin()
         if details.get("source") == "snapshot":
             if run_dir:
                 outcome.note_snapshot(run_dir, index.step)
             resumes.note_snapshot(self._directory.path)
         else:
-            resumes.note_load(self._directory.path, index.step, is_resume=is_resume(parts))
+            resumes.note_load(self._directory.path, index.step, is_newest=is_newest,
+                              is_resume=is_resume(parts))
             if parts["optimizer"] is not None and run_dir:
                 outcome.correct_start(run_dir, index.step)
-            if verified:
+            if verified and is_newest:  # a named one may hold NaN
                 self._pruner.trust(index.name, verified=True)
         self._directory.record("loaded", index.name, ranks=self._comm.size, **details)
 
     def _prepare(self, model, state, is_training=True):
         """Reshard the model, and join the other ranks of torch if the arguments need them."""
         reshard(model)
-        self._claims.me["rank"] = ranks.own_rank()
+        self._claims.rank = ranks.own_rank()
         if self._may_join and ranks.torch_size() > 1 and ranks.need_all(model, state):
             self._finish()
             self._comm, self._may_join = comm_of(), False
@@ -488,6 +624,9 @@ class Checkpoints:
 
     def _choose_writers(self, required=False):
         """Check the directory on all ranks, and decide whether rank 0 writes alone."""
+        if launch.is_measuring():
+            self._directory.read_only = True
+            return
         try:
             mount_types, coherent = self._claim(), self._coherent
         except SaveFailed as error:
@@ -510,32 +649,26 @@ class Checkpoints:
         if beyond := on_root(self._comm, lambda: self._look_beyond(step), SaveFailed):
             self._finish()  # a background save may still fail
         if beyond and self._comm.rank == 0 and not fence.is_superseded():
-            result = "load() now passes over it; to undo that, remove the files *.abandoned"
-            try:
-                for name in reversed(beyond):  # the highest last, so a kill changes no load
-                    self._directory.abandon(name)
-            except OSError as error:
-                result = f"load() would choose it, as it cannot be marked as abandoned: {error}"
-            LOG.warning("%s holds step %d of another run, or from before this one was set back to "
-                        "step %d. %s", self._directory.path, step_of(beyond[0]), step, result)
+            self._abandon(self._look_beyond(step), step)  # that save may have moved some aside
         if self._snapshots and (beyond or step < self._step):
             self._snapshots.set_back(step)
         self._step, self._has_written = step, True
 
     def _look_beyond(self, step):
-        """Return the checkpoints above `step` to abandon; warn of others that a load prefers."""
+        """Return the checkpoints above `step` that a load would prefer, the highest first."""
         beyond = [name for other, name in self._directory.checkpoints() if other > step]
-        if not beyond:
-            return []
-        preferred = {*beyond} - self._directory.abandoned() - {name for name, _ in self.skipped}
-        own = preferred - self._claims.protected()
-        found = set(map(step_of, preferred - own))
-        if found - self._beyond:
-            self._beyond |= found
-            log_result(LOG, "%s holds step %d of another run, which load() would choose instead of "
-                       "step %d: give each run its own directory", self._directory.path,
-                       max(found), step)
-        return [name for name in beyond if name in own]
+        ignored = self._directory.abandoned() | dict(self.skipped).keys() if beyond else ()
+        return [name for name in beyond if name not in ignored]
+
+    def _abandon(self, names, step):
+        for name in reversed(names):  # the highest last, so a kill changes no load
+            try:
+                self._directory.abandon(name)
+            except OSError as error:
+                LOG.warning("load() would choose %s instead of step %d, as it cannot be marked as "
+                            "abandoned: %s", self._directory.file(name), step, error)
+                return
+            LOG.info("the run has gone back to step %d, so load() passes over %s", step, name)
 
     def _can_hand_over(self, model):
         """Return False, with a warning, if rank 0 would have to copy all of a sharded state."""
@@ -547,7 +680,7 @@ class Checkpoints:
                         "copy the shards of all ranks; use mode='sharded'", self._directory.path)
         return False
 
-    def _hand_over(self, step, parts):
+    def _hand_over(self, step, parts, labels):
         """Copy what is to be saved, and leave the rest to the writer processes."""
         comm, background = self._comm, self._background
         task, state = begin(comm, self._directory, self.mode, step, parts, background.start,
@@ -560,10 +693,10 @@ class Checkpoints:
             exchange.create(task)
 
         on_all(comm, stage, SaveFailed)
-        background.submit(task, {**self._options, "claims": [self._claims.me, self._claims.start]})
+        background.submit(task, {"keep": self._keep, "standing": self._claims.standing,
+                                 "parts": labels})
         self._continue_at(step)
         self._gather_pieces(parts)
-        return task.final
 
     def _finish(self):
         """Wait for what is under way, if anything is; raise a save's error on all ranks."""
@@ -575,19 +708,18 @@ class Checkpoints:
         begun = time.monotonic()
         while True:
             replies = self._comm.all_gather_object(self._background.poll(POLL))
-            if any(replies) or None not in replies:
+            error = next((error for _, error in replies if error), None)
+            if error or not any(is_pending for is_pending, _ in replies):
                 break
         self._background.settle()
         seconds = time.monotonic() - begun
         self.waited += seconds
         if seconds > SLOW:
             LOG.info("waited %.1f s for the save of step %d", seconds, task.step)
-        error = next((reply for reply in replies if reply), None)
         if error:
             if self._comm.rank == 0:
-                exchange.clear(task, failed=True)
-                files.clean_up(task.path)
-            raise SaveFailed(error)
+                _clean_up(task)
+            raise error
         if self._comm.rank == 0:
             self._pruner.trust(task.name)
         if self._snapshots:
@@ -603,6 +735,24 @@ class Checkpoints:
         finally:
             if self._comm.rank == 0:
                 os.unlink(self._directory.file(token))
+
+
+def _labels(parts):
+    """Return the parts as `Reader.parts` would."""
+    keys = [key for key, item in parts["state"].items() if not per_rank.is_collective(item)]
+    return part_labels([name for name in ARGUMENTS if parts[name] is not None], keys)
+
+
+def _clean_up(task):
+    """Remove the files of a failed background save, unless their file system hangs."""
+    def remove():
+        with contextlib.suppress(OSError):
+            exchange.clear(task, failed=True)
+        files.clean_up(task.path)
+
+    thread = threading.Thread(target=remove, daemon=True)
+    thread.start()
+    thread.join(CLEAN_UP)
 
 
 def _checked_flag(name, value):

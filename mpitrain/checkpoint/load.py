@@ -7,7 +7,7 @@ block read once, into its parameter, a damaged file would leave a mixture in the
 """
 
 import contextlib
-from functools import cache
+from functools import cache, partial
 from weakref import WeakKeyDictionary
 
 from torch.nn import Module
@@ -19,6 +19,8 @@ from mpitrain.checkpoint.contents import (
     communication,
     divided,
     dtensors,
+    fit,
+    methods,
     modules,
     names,
     per_rank,
@@ -30,15 +32,16 @@ from mpitrain.checkpoint.contents.callables import with_callables
 from mpitrain.checkpoint.contents.modules import check_model
 from mpitrain.checkpoint.contents.state import STATEFUL
 from mpitrain.checkpoint.format import classes
-from mpitrain.checkpoint.format.layout import RUN_RECORD
+from mpitrain.checkpoint.format.layout import RUN_RECORD, file_name
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.reading.crew import spare
+from mpitrain.checkpoint.reading.nans import refuse_diverged
 from mpitrain.checkpoint.reading.opening import open_index
 from mpitrain.checkpoint.reading.read_errors import reading
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.reading.verify import verify_blocks
 from mpitrain.checkpoint.storage.directory import LOG
-from mpitrain.errors import Damaged, Mismatch, Unreadable, UsageError
+from mpitrain.errors import Damaged, Diverged, Mismatch, Unreadable, UsageError
 from mpitrain.synchronizers.local_steps import exit_check
 from mpitrain.utils import torch_compat
 from mpitrain.utils.filesystem import LookupCache
@@ -46,54 +49,82 @@ from mpitrain.utils.filesystem import LookupCache
 from_shared_run = WeakKeyDictionary()  # model -> the path of the checkpoint that it has loaded
 
 
-def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambda step: None):
+def newest_sound(comm, directory, skipped, verify=True, lister=None, newer=lambda step: None,
+                 passed_over=(), untrained=()):
     """Return the Index of the newest checkpoint that verifies, None if there is none at all.
 
     Collective. verify: read all blocks, not the seal alone. Appends (name, why) to `skipped` for
-    each one passed over; raises Damaged if that was all of them, Unreadable at once. newer(step)
-    returns the Index of a snapshot after `step`, which then is taken instead, or None.
+    each one that is damaged or has diverged; raises that error if it was all of them, Unreadable at
+    once. newer(step) returns the Index of a snapshot after `step`, which then is taken instead, or
+    None. passed_over: names that are not tried. untrained: see `refuse_diverged`.
     """
     candidates, abandoned = on_root(
         comm, lambda: (directory.checkpoints(), directory.abandoned()), Unreadable)
     LookupCache(directory.path).refresh()  # rank 0 has created or replaced these names
-    for step, name in candidates:
+    kinds = []
+    for step, name in (each for each in candidates if each[1] not in passed_over):
         if index := newer(-1 if name in abandoned else step):
             return index
         try:
-            index = on_root(comm, lambda name=name: open_index(directory.file(name), lister),
-                            Unreadable)
-            if verify:
-                on_all(comm, lambda index=index: verify_blocks(
-                    index, comm.rank, comm.size, spare(comm.local_size)), Unreadable)
-            if index.step != step:
-                raise Damaged(f"{name}: its contents are those of step {index.step}")
-        except Damaged as error:
+            index, nan = open_verified(comm, directory, step, verify, lister)
+            if nan:
+                on_root(comm, partial(refuse_diverged, index, nan, untrained), Unreadable)
+        except (Damaged, Diverged) as error:
+            kinds.append(type(error))
             skipped.append((name, str(error)))
             if comm.rank == 0:
-                LOG.warning("skipping a damaged checkpoint: %s", error)
-                directory.record("damaged", name, why=str(error))
+                state = "damaged" if isinstance(error, Damaged) else "diverged"
+                LOG.warning("skipping a %s checkpoint: %s", state, error)
+                directory.record(state, name, why=str(error))
             continue
         return index
     if index := newer(-1):
         return index
-    if skipped:
-        raise Damaged(f"none of the {len(skipped)} checkpoints in {directory.path} verifies; the "
-                      f"newest: {skipped[0][1]}")
+    if kinds:
+        raise kinds[0](f"none of the {len(skipped)} checkpoints in {directory.path} verifies; the "
+                       f"newest: {skipped[0][1]}")
     return None
 
 
-def load_parts(comm, index, parts, own=()):
+def open_verified(comm, directory, step, verify=True, lister=None):
+    """Return the Index of a step, and its datasets with NaN. Collective; raises Damaged."""
+    name = file_name(step)
+    index = on_root(comm, lambda: open_index(directory.file(name), lister), Unreadable)
+    found = []
+    if verify:
+        found = on_all(comm, lambda: verify_blocks(index, comm.rank, comm.size,
+                                                   spare(comm.local_size)), Unreadable)
+    if index.step != step:
+        raise Damaged(f"{name}: its contents are those of step {index.step}")
+    return index, [path for paths in found for path in paths]
+
+
+def load_parts(comm, index, parts, own=(), dropped=()):
     """Check the file against `parts`, raise Mismatch or load them. Collective.
 
-    own: the program's own streams, by name; see `streams`. Returns the document `settings`.
+    own: the program's own streams, by name; see `streams`. dropped: the parts that it has set to
+    False. Returns the document `settings`.
     """
     with contextlib.ExitStack() as stack:
         for item in parts["optimizer"], *parts["state"].values():
             stack.enter_context(divided.keeping_pieces(item, comm.size))
-        return _load_parts(comm, index, parts, own)
+        return _load_parts(comm, index, parts, own, dropped)
 
 
-def _load_parts(comm, index, parts, own):
+def with_methods(comm, index, parts):
+    """Return the argument `state` with the registered methods that the file has. Collective."""
+    found = []
+
+    def look():
+        with _checking(reader), reading(index.name):
+            found.append(methods.for_load(parts, comm.size, reader))
+
+    with Reader(index) as reader:
+        on_all(comm, look, Mismatch)
+    return found[0]
+
+
+def _load_parts(comm, index, parts, own, dropped):
     if parts["optimizer"] is not None:
         names.settle(parts["optimizer"])
     classified = reading(index.name)
@@ -101,7 +132,7 @@ def _load_parts(comm, index, parts, own):
     if comm.size == index.world_size:
         index = per_rank.own_view(index, comm.rank)
     with Reader(index) as reader:
-        on_all(comm, classified(lambda: check(reader, parts, own, comm)), Mismatch)
+        on_all(comm, classified(lambda: check(reader, parts, own, comm, dropped)), Mismatch)
         on_all(comm, classified(lambda: _apply(comm, reader, parts, own)), Damaged)
         extra = index.world_size == 1 and reader.document("extra")
         if parts["model"] is not None and isinstance(extra, dict) and RUN_RECORD in extra:
@@ -109,20 +140,29 @@ def _load_parts(comm, index, parts, own):
         return reader.tree("settings") or {}
 
 
-def check(reader, parts, own=(), comm=None):
+def check(reader, parts, own=(), comm=None, dropped=()):
     """Raise Mismatch at the first difference between the file and `parts`; change nothing.
 
     Raises Damaged for documents that make no sense: their checksums can be right all the same, in
     a file that somebody made up.
     """
-    name = reader.index.name
-    try:
+    with _checking(reader):
         for part, value in parts.items():
             if value is not None and (part != "state" or value):
                 _check_part(reader, part, parts, comm)
         names.check_owners(reader.document("owners") or {}, parts)
+        fit.check_nothing_omitted(reader, parts, dropped)
+        if comm and comm.rank == 0:
+            fit.check_optimizers_fit_ranks(reader, parts, comm.size)
         _check_generators(reader)
         streams.check(reader, dict(own), comm.rank if comm else 0)
+
+
+@contextlib.contextmanager
+def _checking(reader):
+    name = reader.index.name
+    try:
+        yield
     except Mismatch as error:
         raise Mismatch(f"{reader.index.path} does not fit: {error}; nothing was modified; if it is "
                        "another run's, give each run a directory of its own") from error

@@ -12,7 +12,7 @@ import json
 import os
 
 from mpitrain.checkpoint.agree import on_all, on_root
-from mpitrain.checkpoint.contents import differing, quantized_shards
+from mpitrain.checkpoint.contents import differing, per_rank, quantized_shards
 from mpitrain.checkpoint.contents.state import collect
 from mpitrain.checkpoint.format.layout import BLOCK, SHARED_RUN, file_name, first_blocks
 from mpitrain.checkpoint.format.rawbytes import bytes_of
@@ -60,7 +60,7 @@ def begin(comm, directory, mode, step, parts, start=lambda: None, single_writer=
         _gather_rows(comm, state)
     temporary = on_root(comm, lambda: _name(directory, state, step, owner), SaveFailed)
     return Job(directory.path, temporary, file_name(step), mode, step, comm.rank, comm.size, BLOCK,
-               tuple(state.entries), single_writer), state
+               tuple(state.entries), single_writer, trained=state.trained, nan=state.nan), state
 
 
 def sources(task, state):
@@ -128,10 +128,14 @@ def agreed_state(comm, step, parts, start):
             every = comm.all_gather_object(state.entries[:state.shared])
             raise Disagreement(_difference(rank, reply, first, every[rank], every[0]))
     paths = differing.separate(comm, state, [reply[2] for reply in replies])
+    own_rows = []
     for path, row in sorted(state.rows.items()):
         digests, lengths = zip(*(rows[path] for *_, rows in replies), strict=True)
         if len(set(digests)) > 1:
             state.add_rows(path, row, lengths)
+            own_rows += [row] * (path != per_rank.DATA)
+    if own_rows:
+        per_rank.gather_nan(comm, own_rows, state)
     reported = parts.get("differing", [])  # kept by Checkpoints, which warns once
     if paths and not reported and comm.rank == 0 and differing.report(paths, parts, comm.size):
         reported += paths

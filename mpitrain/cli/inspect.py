@@ -12,15 +12,19 @@ import os
 import sys
 from pathlib import Path
 
+from mpitrain.checkpoint.format import divergence
 from mpitrain.checkpoint.format.layout import PARTS, step_of
 from mpitrain.checkpoint.reading.crew import spare
+from mpitrain.checkpoint.reading.nans import refuse_diverged
 from mpitrain.checkpoint.reading.opening import open_index
 from mpitrain.checkpoint.reading.reader import Reader
-from mpitrain.checkpoint.reading.verify import verify_blocks, verify_file
+from mpitrain.checkpoint.reading.verify import read_whole, verify_blocks
 from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.checkpoint.storage.prune import Pruner
+from mpitrain.checkpoint.storage.retention import OF_DIRECTORY
+from mpitrain.cli.rollback import roll_back
 from mpitrain.config import nearest
-from mpitrain.errors import CheckpointError, Damaged, Unreadable, UsageError
+from mpitrain.errors import CheckpointError, Damaged, Diverged, Unreadable, UsageError
 
 NO_CHECKPOINT = "holds no checkpoint of mt.Checkpoints; Transformers and Lightning write their own"
 
@@ -105,16 +109,18 @@ def show(argv):
 def verify(argv):
     """Check the metadata of checkpoints, or with --full every byte; exit code 1 if one fails."""
     parser = _parser("verify", verify, "checkpoint", nargs="+")
-    parser.add_argument("--full", action="store_true", help="also read and check all data, "
-                                                            "bypassing the page cache")
+    parser.add_argument("--full", action="store_true",
+                        help="also read all data, bypassing the page cache, and look for NaN")
     arguments = parser.parse_args(argv)
     damaged = 0
     for path in arguments.checkpoint:
         for one in _each(existing(path)):
             try:
                 if arguments.full:
-                    verify_file(one)
-                    print(f"{one}: every byte agrees")
+                    index, nan = read_whole(one)
+                    refuse_diverged(index, nan)
+                    remark = f"; {divergence.describe(nan)}, which is not trained" if nan else ""
+                    print(f"{one}: every byte agrees{remark}")
                 else:
                     open_index(one)
                     print(f"{one}: sealed; the data was not read, use --full to check it")
@@ -140,15 +146,16 @@ def diff(argv):
 
 
 def prune(argv):
-    """Remove old checkpoints, except the newest --keep, pinned ones, and two that verify."""
+    """Remove old checkpoints, except the newest --keep, milestones, pins, and two that verify."""
     parser = _parser("prune", prune, "directory")
-    parser.add_argument("--keep", type=_positive, default=3, metavar="N",
-                        help="number of newest checkpoints to keep (default: 3)")
+    parser.add_argument("--keep", type=_positive, metavar="N",
+                        help="number of newest checkpoints to keep (default: as its run does)")
     parser.add_argument("--keep-every", type=_positive, metavar="N",
                         help="also keep the steps that are multiples of N")
     parser.add_argument("--dry-run", action="store_true", help="only list what would be removed")
     arguments = parser.parse_args(argv)
-    pruner = Pruner(Directory(existing(arguments.directory)), arguments.keep, arguments.keep_every)
+    pruner = Pruner(Directory(existing(arguments.directory)), arguments.keep or OF_DIRECTORY,
+                    arguments.keep_every)
     newest = next((step for step, _ in pruner.directory.checkpoints()), 0)
     gone = pruner.victims(newest) if arguments.dry_run else pruner.prune(newest)
     for name in gone:
@@ -165,12 +172,18 @@ def pin(argv):
     parser.add_argument("--off", action="store_true", help="unpin the checkpoint")
     arguments = parser.parse_args(argv)
     directory = Directory(existing(arguments.directory))
-    known = [str(step) for step, _ in directory.checkpoints()]
-    if str(arguments.step) not in known:
-        raise UsageError(f"there is no checkpoint of step {arguments.step} in {directory.path}; "
-                         f"its steps: {', '.join(known) or 'none'}")
+    directory.require(arguments.step)
     directory.pin(arguments.step, not arguments.off)
     print(f"step {arguments.step} is {'no longer ' if arguments.off else ''}pinned")
+    return 0
+
+
+def rollback(argv):
+    """Make a run resume from STEP: move its later checkpoints to a subfolder, deleting nothing."""
+    parser = _parser("rollback", rollback, "directory")
+    parser.add_argument("step", type=int, metavar="STEP")
+    arguments = parser.parse_args(argv)
+    print(roll_back(existing(arguments.directory), arguments.step))
     return 0
 
 
@@ -184,6 +197,8 @@ def export(argv):
                         help="a state_dict, for torch.load; its folder is created")
     parser.add_argument("--tied-once", action="store_true",
                         help="write a tied weight only under its first name, for from_pretrained")
+    parser.add_argument("--rank", type=int, metavar="R",
+                        help="export this rank's model; needed if the ranks' parameters differ")
     arguments = parser.parse_args(argv)
     if arguments.tied_once and arguments.torch:
         raise UsageError("--tied-once applies only to --safetensors; leave it out")
@@ -195,9 +210,9 @@ def export(argv):
     index = verified(arguments.checkpoint)
     with _folder_for(out), _complete_file(out) as partial:
         if arguments.safetensors:
-            count = conversion.to_safetensors(index, partial, arguments.tied_once)
+            count = conversion.to_safetensors(index, partial, arguments.tied_once, arguments.rank)
         else:
-            count = conversion.to_torch(index, partial)
+            count = conversion.to_torch(index, partial, arguments.rank)
     print(f"{out}: {count} tensors of step {index.step}")
     return 0
 
@@ -220,7 +235,7 @@ def convert(argv):
 
 
 COMMANDS = {command.__name__: command
-            for command in (ls, show, verify, diff, prune, pin, export, convert)}
+            for command in (ls, show, verify, diff, prune, pin, rollback, export, convert)}
 
 
 def opened(path):
@@ -236,11 +251,30 @@ def opened(path):
 
 
 def verified(path):
-    """Return the Index of a CHECKPOINT whose every byte agrees."""
-    index = opened(path)
-    verify_blocks(index, threads=spare(1))
-    Directory(os.path.dirname(index.path)).warn_if_behind(index.step)
-    return index
+    """Return the Index of a CHECKPOINT whose every byte agrees; name any NaN in it.
+
+    In a directory, diverged checkpoints are passed over.
+    """
+    path, failure = existing(path), None
+    for one in _each(path):
+        try:
+            index = open_index(one)
+        except Damaged as error:
+            failure = failure or error
+            continue
+        nan = verify_blocks(index, threads=spare(1))
+        try:
+            refuse_diverged(index, () if one == path else nan)
+        except Diverged as error:
+            print(f"skipping a diverged checkpoint: {error}", file=sys.stderr)
+            failure = Diverged(f"{path!r} has no sound checkpoint; to use a diverged one, name its "
+                               "file")
+            continue
+        if nan:
+            print(f"{index.name} holds {divergence.describe(nan)}", file=sys.stderr)
+        Directory(os.path.dirname(index.path)).warn_if_behind(index.step)
+        return index
+    raise failure
 
 
 def existing(path):
@@ -248,7 +282,9 @@ def existing(path):
     if not os.path.exists(path):
         raise UsageError(f"there is no {path!r}")
     inside = os.path.join(path, "checkpoints")
-    return inside if os.path.isdir(inside) else path.rstrip("/") or path
+    if os.path.isdir(inside) and not Directory(path).checkpoints():
+        return inside
+    return path.rstrip("/") or path
 
 
 def readable(nbytes):
@@ -309,7 +345,7 @@ def _each(path):
 
 
 def _state(error):
-    return "UNREADABLE" if isinstance(error, Unreadable) else "DAMAGED"
+    return {Unreadable: "UNREADABLE", Diverged: "DIVERGED"}.get(type(error), "DAMAGED")
 
 
 def _size(index):

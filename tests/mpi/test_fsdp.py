@@ -548,12 +548,21 @@ def test_a_second_save_averages_only_the_state_that_has_changed(mesh):
     assert state.traffic.total - before < 100  # checksums
 
 
-def test_a_save_that_mixes_the_replicas_says_so(comm, mesh, shared_path, caplog):
-    run = build(mesh, None, mt.DiLoCo(every=2))
+def test_a_save_within_a_round_needs_no_method_and_mixes_no_replicas(mesh, shared_path, caplog):
+    saved, loaded = (build(mesh, None, mt.DiLoCo(every=2), seed) for seed in (0, 1))
     with mt.Checkpoints(shared_path) as checkpoints:
-        checkpoints.save(1, model=train(*run[:2], [0]))
-        checkpoints.save(2, **parts(*run))
-    assert caplog.text.count("the replicas differ") == (comm.rank == 0)
+        checkpoints.save(1, model=train(*saved[:2], [0]))
+        checkpoints.save(2, model=train(*saved[:2], [1]), optimizer=saved[1])
+        checkpoints.load(model=loaded[0], optimizer=loaded[1])
+        for run in saved, loaded:
+            train(*run[:2], [2, 3])
+        for ours, theirs in zip(loaded[0].parameters(), saved[0].parameters(), strict=True):
+            assert torch.equal(ours.to_local(), theirs.to_local())
+        if dist.get_rank() == 0:
+            next(saved[0].parameters()).detach().to_local().fill_(torch.nan)
+        with pytest.raises(mt.errors.Diverged):
+            checkpoints.save(3, model=train(*saved[:2], [4]), optimizer=saved[1])
+    assert "the replicas differ" not in caplog.text
 
 
 def test_a_ranks_own_state_dict_resumes_within_a_round(mesh):

@@ -30,7 +30,6 @@ WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
 RUNS, RUN_LENGTH = 64, 16  # the sample of a tensor: evenly spaced runs of so many elements
 REPLICAS = "replicas"  # marks the group of one shard of HSDP
 SUBMESH = "submesh"  # marks the group of one shard on a mesh that has only some of the ranks
-PASS_METHOD = "with a synchronizer, pass state={'method': method}"
 
 
 class ShardGroup(NamedTuple):
@@ -138,15 +137,12 @@ def _check_shards(differing_groups: set[Any], warns: bool) -> None:
     shards = [group for group in differing_groups if isinstance(group, ShardGroup)]
     replicas_differ = any(group.kind == REPLICAS for group in shards)
     if replicas_differ and warns:  # not an error: a mixture is better than no checkpoint
-        log_result(
-            LOG, "the replicas differ, so this checkpoint mixes their values; %s", PASS_METHOD
-        )
+        log_result(LOG, "the replicas differ, so this checkpoint mixes their values")
     submesh_paths = [group.first_path for group in shards if group.kind == SUBMESH]
     if submesh_paths:
         raise Disagreement(
             f"the DTensors on the mesh of {min(submesh_paths)} differ from those of the same names "
-            "on another mesh; give each stage or group of experts its own directory and comm, "
-            f"or {PASS_METHOD}"
+            "on another mesh; give each stage or group of experts its own directory and comm"
         )
 
 
@@ -201,7 +197,7 @@ def report(paths: list[str], parts: Mapping[str, Any], size: int) -> bool:
     LOG.warning(
         "the ranks differ in /model/%s (parameters that differ: %d), so each rank's values are "
         "saved. If they should be equal, check that the gradients are averaged; with a "
-        "synchronizer, pass its optimizer=, or under DDP state={'method': method}",
+        "synchronizer, pass optimizer= too",
         min(differing),
         len(differing),
     )

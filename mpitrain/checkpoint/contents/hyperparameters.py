@@ -1,4 +1,4 @@
-"""Finds the settings of optimizers and schedulers that a load overrides, and can keep them.
+"""Finds the settings of optimizers and schedulers that a load overrides, and keeps the edited.
 
 The program's settings are those at its first `load`. `settings.compare` judges them against the
 values with which the saved run began, and not against those that training has reached. For each
@@ -14,8 +14,8 @@ of its schedulers, which are constant. Everything else is unknown.
 Where a load has replaced a value of the program, what follows depends on the saved run's first one:
 
     the same  Training has moved the value, so the loaded one stays.
-    another   The user has changed it. keep_settings=True writes the program's value back. Otherwise
-              the loaded one stays, and by default the object's first load warns.
+    another   The user has changed it. The program's value is written back, unless
+              keep_settings=False.
     unknown   The loaded value stays. keep_settings=True warns, and writes the program's value back
               if no optimizer or scheduler can have moved it.
 """
@@ -50,10 +50,6 @@ PROGRESS = {"last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "_is_initia
 PROGRESS |= {"best", "num_bad_epochs", "cooldown_counter", "_get_lr_called_within_step"}
 # The constants that they store in a parameter group. We read "lr" from its "initial_lr".
 SCHEDULER_OPTIONS = {"lr", "max_lr", "min_lr", "max_momentum", "base_momentum"}
-OVERRIDDEN = (
-    "load() overrides settings of the program: %s. Pass keep_settings=True to use the program's, "
-    "or keep_settings=False to accept the checkpoint's"
-)
 UNRECORDED = (
     "keep_settings=True cannot tell whether you or training changed these values: %s. If load() "
     "uses the wrong one, assign the other after it in this start"
@@ -121,44 +117,43 @@ def _has_torch_state_dict(scheduler: Any) -> bool:
 def resolve(
     objects: list["Settings"], records: Values | None, keep: bool | None, warns: bool
 ) -> None:
-    """Report or undo what a load has overridden. Without a checkpoint, `records` is None. Local."""
-    notes: Notes = {OVERRIDDEN: [], UNRECORDED: [], NOT_REPLAYED: []}
+    """Undo what a load has overridden. Without a checkpoint, `records` is None. Local.
+
+    keep: None for the settings that are known to be edited, True also for the unknown, or False.
+    """
+    notes: Notes = {UNRECORDED: [], NOT_REPLAYED: []}
     if records is not None:
-        if keep:
-            _undo_overrides(objects, records, notes)
-        else:
-            notes[OVERRIDDEN] = _describe_overrides(objects, records)
+        has_scheduler = any(not settings.is_optimizer for settings in objects)
+        for settings in objects:
+            settings.compare(records.get(settings.label, {}), has_scheduler=has_scheduler)
+            if keep is None:
+                settings.leave_unknown()
+        if keep is not False:
+            _undo_overrides(objects, notes, only_edited=keep is None)
     for settings in objects:
         settings.remember()
-    if not warns or keep is False:
-        return
     for warning, phrases in notes.items():
-        if phrases:
+        if phrases and warns:
             LOG.warning(warning, summarize(phrases))
 
 
-def _describe_overrides(objects: list["Settings"], records: Values) -> list[str]:
-    """Compare all objects with their records; describe the changes, in an object's first load."""
-    has_scheduler = any(not settings.is_optimizer for settings in objects)
-    phrases = []
-    for settings in objects:
-        settings.compare(records.get(settings.label, {}), has_scheduler=has_scheduler)
-        if settings.is_first:
-            phrases += settings.describe(settings.changed)
-    return phrases
-
-
-def _undo_overrides(objects: list["Settings"], records: Values, notes: Notes) -> None:
+def _undo_overrides(objects: list["Settings"], notes: Notes, only_edited: bool) -> None:
     """Write the program's settings back, then set the rates that follow from its schedules."""
     schedulers = [settings for settings in objects if not settings.is_optimizer]
     for settings in objects:
-        settings.compare(records.get(settings.label, {}), has_scheduler=bool(schedulers))
+        for phrase in settings.describe(settings.changed):
+            LOG.info("%s; the program's applies", phrase)
         is_scheduled = any(scheduler.groups is settings.groups for scheduler in schedulers)
         settings.keep(notes, scheduled=is_scheduled)
     for scheduler in schedulers:
         with_same_groups = [settings for settings in objects if settings.groups is scheduler.groups]
         others = [settings for settings in with_same_groups if settings is not scheduler]
-        _set_rates(scheduler, others, notes)
+        if not only_edited or scheduler.kept or _has_new_rate(others):
+            _set_rates(scheduler, others, notes)
+
+
+def _has_new_rate(optimizers: list["Settings"]) -> bool:
+    return any("lr" in name for settings in optimizers for name in settings.kept)
 
 
 class Settings:
@@ -242,6 +237,10 @@ class Settings:
                     del self._start[name]  # so that keep_settings=True applies in a later start too
                 else:
                     self._unknown[name] = saved
+
+    def leave_unknown(self) -> None:
+        """Let `keep` replace only what is known to be edited."""
+        self._assumed, self._unknown = {}, {}
 
     def _find_first_value(self, name: str, saved: Any, record: Values) -> Any:
         """Return the value with which the saved run began, or NO_RECORD."""
@@ -338,8 +337,7 @@ def _set_rates(scheduler: Settings, others: list[Settings], notes: Notes) -> Non
         notes[NOT_REPLAYED] += scheduler.describe(scheduler.kept)
         return
 
-    has_new_rate = any("lr" in name for other in others for name in other.kept)
-    if scheduler.kept or has_new_rate:
+    if scheduler.kept or _has_new_rate(others):
         if type(scheduler.item) is LambdaLR:
             _assign_rates(scheduler.groups, _evaluate_lambdas(scheduler.item))
         else:

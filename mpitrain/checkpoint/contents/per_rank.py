@@ -8,16 +8,16 @@ import hashlib
 import json
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import torch
 
 from mpitrain.checkpoint.contents.names import loads_as_module, settle
 from mpitrain.checkpoint.contents.optimizers import whole_state_dict
-from mpitrain.checkpoint.format import classes
+from mpitrain.checkpoint.format import bulk, classes, divergence
 from mpitrain.checkpoint.format.dtypes import DTYPES, dtype_name
-from mpitrain.checkpoint.format.layout import quoted
+from mpitrain.checkpoint.format.layout import PER_RANK_TENSORS, quoted
 from mpitrain.checkpoint.format.rawbytes import bytes_of, check_plain, empty, fill
 from mpitrain.checkpoint.format.tree import Tensors, decode, encode
 from mpitrain.checkpoint.reading.opening import Index
@@ -28,7 +28,7 @@ from mpitrain.utils.subclasses import is_quantized
 
 FOLDER = "/per_rank/"
 DATA = FOLDER + "data"
-TENSORS = FOLDER + "tensors"
+TENSORS = PER_RANK_TENSORS
 BUFFERS = FOLDER + "buffers"
 # BatchNorm's buffers differ between the ranks of any DDP program.
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
@@ -165,8 +165,27 @@ class Row:
         self.digest = digest.digest()
         self.nbytes = sum(map(len, self._buffers))
 
+    def find_nan(self, trained: Collection[str]) -> list[str]:
+        """Return the paths of the trained tensors with NaN. In a file, a row is only bytes."""
+        found = []
+        for (path, tensor), buffer in zip(
+            sorted(self.tensors.items()), self._buffers[1:], strict=True
+        ):
+            if divergence.is_trained(path, trained):
+                probe = bulk.NanProbe(dtype_name(tensor, path)[0])
+                probe.scan(buffer)
+                found += [path] * probe.found
+        return found
+
     def padded(self, nbytes: int) -> bytes:
         return b"".join(self._buffers).ljust(nbytes, b"\0")
+
+
+def gather_nan(comm: Any, rows: Iterable[Row], state: Any) -> None:
+    """Add what is trained and holds NaN in any rank's `rows` to `state.nan`. Collective."""
+    trained = set(state.trained)
+    own = [path for row in rows for path in row.find_nan(trained)]
+    state.nan.extend(sorted({path for some in comm.all_gather_object(own) for path in some}))
 
 
 def read(reader: Reader, path: str, rank: int) -> Any:
@@ -194,9 +213,9 @@ def differing_tensors(index: Index) -> list[str]:
     return [path for path in index.datasets if TENSORS + path in index.datasets]
 
 
-def differ_by_rounding(reader: Reader) -> bool:
-    """Return whether every rank's parameters are within ROUNDING of rank 0's."""
-    paths = [path for path in differing_tensors(reader.index) if path.startswith("/model/")]
+def differ_by_rounding(reader: Reader, part: str = "model") -> bool:
+    """Return whether every rank's tensors of `part` are within ROUNDING of rank 0's."""
+    paths = [path for path in differing_tensors(reader.index) if path.startswith(f"/{part}/")]
     rows = [reader.stored(TENSORS + path) for path in paths]
     if any(sum(hi - lo for lo, hi, *_ in one.pieces) < one.nbytes for one in rows):
         return False  # a snapshot, with some ranks' values on other nodes

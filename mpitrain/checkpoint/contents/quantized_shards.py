@@ -44,6 +44,7 @@ def replace(comm: Any, state: Any, paths: Collection[str]) -> None:
         return {path: row.nbytes for path, row in rows.items()}
 
     lengths = on_all(comm, encode, SaveFailed)
+    per_rank.gather_nan(comm, rows.values(), state)
     for number, entry in entries.items():
         row = rows.pop(entry.path).padded(max(each.get(entry.path, 0) for each in lengths))
         state.sources[number] = table = _as_dtensor(row, state.sources[number])

@@ -19,6 +19,7 @@ from mpitrain.checkpoint.contents import (
     names,
     per_rank,
     rng,
+    trained,
 )
 from mpitrain.checkpoint.format.dtypes import dtype_name
 from mpitrain.checkpoint.format.layout import LARGEST_TEXT, MARKERS, Entry, quoted
@@ -41,6 +42,8 @@ class State(NamedTuple):
     position: object  # of the state of `data`, what must be the same on every rank
     rows: dict        # path -> per_rank.Row, of what may differ between ranks
     buffers: dict     # name -> value, of the model's state that is no parameter or DTensor
+    trained: list     # the paths below which NaN means divergence
+    nan: list         # the paths of such tensors that hold NaN in some rank's Row
 
     def add_rows(self, path, row, lengths):
         """Save a per_rank.Row of each rank, before the entries that only rank 0 knows."""
@@ -87,6 +90,7 @@ def collect(rank, size, parts):
     count = len(entries)
     stateful = {name: state_of(name, parts[name]) for name in STATEFUL if parts[name] is not None}
     documents["settings"] = encode(hyperparameters.record(parts), "/settings", own)
+    prefixes = trained.find_prefixes(parts)
     if rank == 0:
         for name, state in stateful.items():
             documents[name] = {"class": type(parts[name]).__name__,
@@ -95,14 +99,15 @@ def collect(rank, size, parts):
             documents["state"] = stored_once | _encode_states(named, own)
         if parts["extra"] is not None:
             documents["extra"] = encode(_checked_extra(parts["extra"]), "/extra", own)
-        documents["owners"] = _encode_owners(parts, weights, own)
+        documents["owners"] = _encode_owners(parts, weights, own) | {"trained": prefixes}
         documents["provenance"] = provenance(size)
         entries += [entry_of(path, tensor)._replace(held="root") for path, tensor in own.items()]
         sources += own.values()
         for name, text in _texts(documents).items():
             entries.append(Entry(f"/documents/{name}", "text", (), len(text), "root"))
             sources.append(text)
-    return State(entries, sources, count, *_by_rank(parts, stateful.get("data"), named), buffers)
+    position, rows = _by_rank(parts, stateful.get("data"), named)
+    return State(entries, sources, count, position, rows, buffers, prefixes, [])
 
 
 def _full_state(item, size):

@@ -1,45 +1,98 @@
-"""Many bytes at once: checksums and copies, by native/bulk.c where that is built.
+"""Many bytes at once: checksums, NaN and copies, by native/bulk.c where that is built.
 
 Elsewhere zlib makes the checksums, CRC32 too: the same numbers, more slowly. The library is the one
 of the native executor, found in the same way; this module shares no code with it, for writer
-processes import neither MPI nor numpy. The native functions give up the GIL while they work.
+processes do not import MPI. The native functions give up the GIL while they work.
 """
 
 import ctypes
 import os
 import threading
 import zlib
-from ctypes import c_int, c_int64, c_void_p
-from functools import cache
+from ctypes import c_int, c_int64, c_uint64, c_void_p
+from functools import cache, partial
 
+from mpitrain.checkpoint.format.dtypes import NAN_ABOVE
 from mpitrain.checkpoint.storage import files
 from mpitrain.utils.native import load_library
 
 ROOM = 1 << 18  # bytes read at a time when only their sum is wanted: they stay in cache
 _mine = threading.local()
+passes = 0  # calls of `sums` and `sums_of_file`: by them a writer process shows its progress
 
 
-def sums(data, block, into=None):
+class NanProbe:
+    """Remembers whether the bytes that it was shown hold a NaN of this dtype; for any threads."""
+
+    def __init__(self, dtype):
+        self.found = False
+        self._width, self._largest = NAN_ABOVE.get(dtype, (0, 0))
+
+    def scan(self, data):
+        """Search a buffer of whole elements, where no checksum is wanted."""
+        view = memoryview(data)
+        if native() is None or view.readonly or not len(view):
+            self._scan_with_numpy(view)
+        else:
+            self.call(lambda probe: probe and native().mt_probe(probe, address(view), len(view)))
+
+    def call(self, function):
+        """Return function(a new `struct nan_probe`, or None for a type without NaN)."""
+        if not self._width:
+            return function(None)
+        magnitude, repeat = (1 << 8 * self._width - 1) - 1, (2**64 - 1) // (256**self._width - 1)
+        probe = (c_uint64 * 3)(magnitude * repeat, (magnitude - self._largest) * repeat, 0)
+        result = function(probe)
+        if probe[2]:
+            self.found = True
+        return result
+
+    def _scan_with_numpy(self, view):
+        if self._width and (count := len(view) // self._width):
+            import numpy
+
+            positive, negative = (numpy.frombuffer(view, f"<{kind}{self._width}", count).max()
+                                  for kind in "iu")
+            sign = 1 << 8 * self._width - 1
+            if int(positive) > self._largest or int(negative) > sign + self._largest:
+                self.found = True
+
+
+NO_PROBE = NanProbe("uint8")
+
+
+def sums(data, block, into=None, probe=NO_PROBE):
     """Return the CRC32 of each `block` bytes of the buffer `data`; the last may be shorter.
 
     into: a writable buffer, at least as long, that gets the bytes too, or None.
+    probe: a NanProbe that sees the bytes while they are in the cache.
     """
+    global passes
+    passes += 1
     view = memoryview(data)
     library = native()
     if library is None or view.readonly or not len(view):  # of what is read-only all is small
         if into is not None:
             into[:len(view)] = view
-        return [zlib.crc32(view[at:at + block]) for at in range(0, len(view), block)]
+        return [_sum(view[at:at + block], probe) for at in range(0, len(view), block)]
     out = (ctypes.c_uint32 * -(-len(view) // block))()
-    library.mt_sums(address(view), len(view), block, out, None if into is None else address(into))
+    target = None if into is None else address(into)
+    probe.call(partial(library.mt_sums, address(view), len(view), block, out, target))
     return list(out)
 
 
-def sums_of_file(descriptor, offset, nbytes, block):
+def _sum(view, probe):
+    probe.scan(view)
+    return zlib.crc32(view)
+
+
+def sums_of_file(descriptor, offset, nbytes, block, probe=NO_PROBE):
     """Return the CRC32 of each `block` bytes of a part of an open file, each byte read once.
 
     Raises EOFError where the file ends before, OSError.
     """
+    global passes
+    passes += 1
     library = native()
     room = _scratch(ROOM if library else block)
     if library is None:
@@ -47,10 +100,11 @@ def sums_of_file(descriptor, offset, nbytes, block):
         for at in range(0, nbytes, block):
             part = room[:min(block, nbytes - at)]
             files.read_at(descriptor, part, offset + at)
-            found.append(zlib.crc32(part))
+            found.append(_sum(part, probe))
         return found
     out = (ctypes.c_uint32 * -(-nbytes // block))()
-    got = library.mt_sums_of_file(descriptor, offset, nbytes, block, out, address(room), ROOM)
+    got = probe.call(partial(library.mt_sums_of_file, descriptor, offset, nbytes, block, out,
+                             address(room), ROOM))
     if got < 0:
         raise OSError(-got, os.strerror(-got))
     if got < nbytes:
@@ -77,8 +131,9 @@ def address(buffer):
 def native():
     """Return the library with its functions declared; None if it is not built, or an older one."""
     return load_library([
-        ("mt_sums", None, [c_void_p, c_int64, c_int64, c_void_p, c_void_p]),
-        ("mt_sums_of_file", c_int64, [c_int, *[c_int64] * 3, c_void_p, c_void_p, c_int64]),
+        ("mt_probe", None, [c_void_p, c_void_p, c_int64]),
+        ("mt_sums", None, [c_void_p, c_int64, c_int64, *[c_void_p] * 3]),
+        ("mt_sums_of_file", c_int64, [c_int, *[c_int64] * 3, *[c_void_p] * 2, c_int64, c_void_p]),
         ("mt_copy", None, [c_void_p, c_void_p, c_int64])])[0]
 
 

@@ -17,6 +17,13 @@ DTYPES = {
     "uint64": (8, "<u8"), "uint32": (4, "<u4"), "uint16": (2, "<u2"), "uint8": (1, "u1"),
     "bool": (1, "?"),
 }
+# Of the types whose NaNs lie above all other magnitudes: (bytes of a float, bits of the largest
+# magnitude that is no NaN).
+NAN_ABOVE = {
+    "float64": (8, 0x7FF << 52), "float32": (4, 0x7F80_0000), "float16": (2, 0x7C00),
+    "bfloat16": (2, 0x7F80), "float8_e4m3fn": (1, 0x7E), "float8_e5m2": (1, 0x7C),
+    "complex64": (4, 0x7F80_0000), "complex128": (8, 0x7FF << 52),
+}
 
 
 def dtype_name(array, path):

@@ -4,6 +4,8 @@ The bytes of tensors do not pass through here: see `job` and `reader`, which kno
 `index` runs in a process of its own, see `opening`.
 """
 
+import contextlib
+import io
 import os
 
 import h5py
@@ -19,6 +21,7 @@ from mpitrain.checkpoint.format.layout import (
     VERSION,
 )
 from mpitrain.checkpoint.reading.read_errors import DAMAGE, error_number
+from mpitrain.checkpoint.storage import files
 from mpitrain.errors import Damaged, Mismatch
 
 NUMBERS = ("format_version", "min_reader", "step", "world_size", "block_bytes", "shards")
@@ -35,8 +38,7 @@ def create(path, datasets, attributes=None, integrity=None):
     bytes of the tables. Raises OSError if the file is there, or whatever HDF5 meets.
     """
     made = {}
-    with h5py.File(path, "x", libver=("v110", "v110"), locking=False,
-                   alignment_threshold=ALIGN_FROM, alignment_interval=ALIGNMENT) as file:
+    with _writing(path, "x+", alignment_threshold=ALIGN_FROM, alignment_interval=ALIGNMENT) as file:
         make = _Maker(file)
         made["offsets"] = [make(entry.path, entry.dtype, entry.shape, entry.itemsize)
                            for entry in datasets]
@@ -61,8 +63,43 @@ def create(path, datasets, attributes=None, integrity=None):
 
 def set_step(path, step):
     """Change the step of a file that this process has created, and nothing else of it."""
-    with h5py.File(path, "r+", libver=("v110", "v110"), locking=False) as file:
+    with _writing(path, "r+") as file:
         h5py.h5a.open(file.id, b"step").write(numpy.array(step, numpy.int64))
+
+
+@contextlib.contextmanager
+def _writing(path, mode, **options):
+    """Yield an HDF5 file to write to; raise the first OSError of a write after it is closed."""
+    with _QuietFile(path, mode) as raw:
+        try:
+            with h5py.File(raw, "w" if mode == "x+" else mode, libver=("v110", "v110"),
+                           **options) as file:
+                yield file
+        finally:
+            if raw.error is not None:
+                raise OSError(raw.error.errno, raw.error.strerror, path) from None
+
+
+class _QuietFile(io.FileIO):
+    """Hides write errors from HDF5, which crashes the process later if it fails to close a file."""
+
+    error = None
+
+    def write(self, data):
+        start, nbytes = self.tell(), len(data)
+        self._try(files.write_at, self.fileno(), data, start)
+        self.seek(start + nbytes)
+        return nbytes
+
+    def truncate(self, size):
+        self._try(super().truncate, size)
+        return size
+
+    def _try(self, function, *arguments):
+        try:
+            function(*arguments)
+        except OSError as error:
+            self.error = self.error or error.with_traceback(None)  # it must not keep HDF5's buffer
 
 
 class _Maker:

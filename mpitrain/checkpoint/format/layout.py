@@ -67,8 +67,9 @@ A quantized tensor is {"$wrapper": {"class", "dtype", "shape", "stride", "inner"
 A function or class in a module's state dict is the text "mpitrain: not saved: NAME".
 
 The document `owners` has "classes" and "layouts" of optimizers and schedulers, "modules", the
-metadata of the model's state dict, "wrapper", the buffers of a wrapper around the model, and the
-Sampler's "global_batch". For the document `settings`, which may be missing, see `hyperparameters`.
+metadata of the model's state dict, "wrapper", the buffers of a wrapper around the model, the
+Sampler's "global_batch", and "trained", the paths below which NaN means divergence. Each may be
+missing, and so may the document `settings`; see `hyperparameters`.
 
 The document `communication` is {"plan": ..., "rows": {name: path}}. The plan of a
 DistributedOptimizer: the schedule; the algorithm asked for; the buckets in the order in which they
@@ -100,10 +101,11 @@ tags of NumPy scalars and then `scalars`, version 5 quantized tensors and then `
 `quantized`; a file with none of them is written as version 2.
 
 **The directory** holds, besides: `latest`, the name of the newest file, a hint for people which the
-loader does not trust; `history.jsonl`, a line for each commit, load, failure and removal;
+loader does not trust; `history.jsonl`, see `storage.history`;
 `step-00001200.pin` beside a file that pruning must not remove; `.tmp-*`, saves under way or dead;
 `step-00001200.abandoned` beside a file after which the run has gone back to a lower step;
-`snapshots.json`, which says what node-local snapshots belong to the run, see `snapshots`.
+`snapshots.json`, which says what node-local snapshots belong to the run, see `snapshots`; and the
+subfolders of `storage.aside`, from which nothing is loaded or pruned.
 """
 
 import re
@@ -111,6 +113,7 @@ from typing import NamedTuple
 
 SHARED_RUN = "shared-run.json"  # marks a directory whose checkpoints belong to a SharedRun
 RUN_RECORD = "shared_run"       # the key in their `extra`
+SNAPSHOTS = "snapshots.json"
 FORMAT = "mpitrain-checkpoint"
 VERSION = 5          # the newest format_version; raised when a reader needs to know
 MIN_READER = 1       # the oldest VERSION that reads a file without typed values
@@ -127,6 +130,8 @@ ALIGNMENT = 4096     # of the datasets of ALIGN_FROM bytes and more
 ALIGN_FROM = 1 << 16
 PARTS = ("model", "optimizer", "scheduler", "scaler", "data", "state", "extra", "rng",
          "communication", "per_rank", "provenance")
+ARGUMENTS = ("model", "optimizer", "scheduler", "scaler", "data", "extra")  # of a save, but `state`
+PER_RANK_TENSORS = "/per_rank/tensors"
 
 _NAME = re.compile(r"step-(\d{8,18})\.h5")
 
@@ -140,6 +145,11 @@ def step_of(name):
     """Return the step in a checkpoint's file name, None if `name` is not one."""
     match = _NAME.fullmatch(name)
     return int(match[1]) if match else None
+
+
+def part_labels(arguments, state):
+    """Return how messages and the history name these ARGUMENTS, and these keys of `state`."""
+    return [*arguments, *(f"state[{name!r}]" for name in state)]
 
 
 def quoted(key):

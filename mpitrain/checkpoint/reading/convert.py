@@ -26,19 +26,23 @@ SAFETENSORS = {"float64": "F64", "float32": "F32", "float16": "F16", "bfloat16":
                "uint16": "U16", "uint8": "U8", "bool": "BOOL", "complex64": "C64"}
 
 
-def to_safetensors(index, out, tied_once=False):
+def to_safetensors(index, out, tied_once=False, rank=None):
     """Write the model's tensors as a safetensors file; return how many.
 
     tied_once: write a tied tensor only under its first name. The metadata maps the others to that
-    name, as `safetensors.torch.save_model` does.
+    name, as `safetensors.torch.save_model` does. rank: see `_of_rank`.
     """
     header, at = {"__metadata__": {"format": "pt", "step": str(index.step)}}, 0
+    index, buffers = _of_rank(index, rank)
     with Reader(index) as reader:
         model, first_names = {}, {}
         for name, stored in _model(reader).items():
             if tied_once and first_names.setdefault(stored.path, name) != name:
                 header["__metadata__"].setdefault(name, first_names[stored.path])
                 continue
+            if name in buffers:  # its shape may be this rank's own
+                shape, nbytes = tuple(buffers[name].shape), buffers[name].nbytes
+                stored = stored._replace(shape=shape, nbytes=nbytes)
             model[name] = stored
             if stored.dtype not in SAFETENSORS:
                 raise UsageError(f"{name!r} has dtype {stored.dtype}, which safetensors does not "
@@ -50,19 +54,24 @@ def to_safetensors(index, out, tied_once=False):
         text += b" " * (-len(text) % 8)  # so that tensors are aligned
         with open(out, "wb") as file:
             file.write(len(text).to_bytes(8, "little") + text)
-            for stored in model.values():
+            for name, stored in model.items():
+                if name in buffers and stored.nbytes:
+                    file.write(bytes_of(buffers[name], 0, stored.nbytes))
+                    continue
                 buffer = bytearray(stored.nbytes)
                 reader.read(stored, buffer)
                 file.write(buffer)
     return len(model)
 
 
-def to_torch(index, out):
+def to_torch(index, out, rank=None):
     """Write the model's state_dict with torch.save; return how many tensors."""
     import torch
 
+    index, buffers = _of_rank(index, rank)
     with Reader(index) as reader:
         state = decode(_model_document(reader), reader.tensor)
+        state.update(buffers)
         if versions := (reader.tree("owners") or {}).get("modules"):
             state = OrderedDict(state)
             torch_compat.set_module_metadata(state, {
@@ -73,6 +82,27 @@ def to_torch(index, out):
         except RuntimeError as error:  # torch fails again as it ends the archive
             raise error.__context__ or error from None
     return len(state)
+
+
+def _of_rank(index, rank):
+    """Return an Index with the parameters of `rank`, and by name the buffers that are its own.
+
+    Without a rank, the ranks must have the same parameters, and the buffers are rank 0's.
+    """
+    last = index.world_size - 1
+    with Reader(index) as reader:
+        if rank is None:
+            paths = [x for x in per_rank.differing_tensors(index) if x.startswith("/model/")]
+            if paths and not per_rank.differ_by_rounding(reader):
+                raise UsageError(f"the ranks that saved {index.name} differ in {len(paths)} "
+                                 f"parameters, such as {paths[0]}, and an export holds those of "
+                                 f"one: choose it with --rank, from 0 to {last}")
+            return index, {}
+        if not 0 <= rank <= last:
+            raise UsageError(f"--rank {rank}: {index.name} has the ranks 0 to {last}")
+        has_buffers = rank and per_rank.BUFFERS in index.datasets
+        buffers = per_rank.read(reader, per_rank.BUFFERS, rank) if has_buffers else {}
+    return per_rank.own_view(index, rank), buffers
 
 
 def _model(reader):

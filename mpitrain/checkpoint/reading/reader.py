@@ -6,7 +6,7 @@ import threading
 from bisect import bisect_left
 from functools import cached_property
 
-from mpitrain.checkpoint.format.layout import QUANTIZED
+from mpitrain.checkpoint.format.layout import ARGUMENTS, QUANTIZED, part_labels
 from mpitrain.checkpoint.storage import files
 from mpitrain.errors import Damaged, UsageError
 
@@ -145,6 +145,17 @@ class Reader:
             return json.loads(buffer)
         except (ValueError, RecursionError) as error:
             raise Damaged(f"{self.index.name}: the document {part} is not valid JSON") from error
+
+    def parts(self):
+        """Return the `part_labels` of the arguments with which it was saved, but for methods."""
+        names = [name for name in ARGUMENTS if f"/documents/{name}" in self.index.datasets]
+        keys = {*(self.document("state") or ())} - {*self.method_keys()}
+        return part_labels(names, sorted(keys))
+
+    def method_keys(self):
+        """Return the keys of `state` that hold a method that was registered on DDP or FSDP2."""
+        return [key for key, state in (self.document("state") or {}).items()
+                if isinstance(state, dict) and {"names", "kept"} <= state.keys()]
 
     def tree(self, part):
         """Return the part as it was saved, with new tensors."""

@@ -75,10 +75,13 @@ class BlockFile:
 
     A rank must go on with a transfer whatever happens to its file. So `read` and `write` do not
     raise: `error` describes the first failure, after which they do nothing. Without `offsets` they
-    do nothing from the start.
+    do nothing from the start. `probes` see what is written, of the entries below `trained`.
     """
 
-    def __init__(self, path: str, blocks: BlockIndex, offsets: Offsets | None) -> None:
+    def __init__(
+        self, path: str, blocks: BlockIndex, offsets: Offsets | None, trained: Sequence[str] = ()
+    ) -> None:
+        self.probes = job.Probes(blocks.entries, trained)
         self.path, self.blocks, self.offsets, self.error = path, blocks, offsets, ""
         self._sums: list[tuple[int, list[int]]] = []  # first block, checksums; not yet written
         self._descriptor = -1
@@ -105,7 +108,7 @@ class BlockFile:
         """Write whole blocks. They count as held after `write_sums`."""
         if self.offsets is not None and not self.error:
             with self._recording():
-                sums = bulk.sums(data, self.blocks.block)
+                sums = bulk.sums(data, self.blocks.block, probe=self.probes[span.entry])
                 files.write_at(self._descriptor, data, self.offsets.datasets[span.entry] + span.lo)
                 self._sums.append((self.blocks.numbers(span).start, sums))
 

@@ -18,6 +18,7 @@ from typing import Any
 from mpitrain.checkpoint import save
 from mpitrain.checkpoint.agree import described, on_root
 from mpitrain.checkpoint.contents import per_rank
+from mpitrain.checkpoint.format import divergence
 from mpitrain.checkpoint.format.layout import Entry, Span, spans
 from mpitrain.checkpoint.format.rawbytes import bytes_of
 from mpitrain.checkpoint.snapshots import blocks
@@ -26,7 +27,7 @@ from mpitrain.checkpoint.snapshots.snapshot_directory import Name, SnapshotDirec
 from mpitrain.checkpoint.storage import files
 from mpitrain.checkpoint.writing.gather import Gather
 from mpitrain.checkpoint.writing.job import Job
-from mpitrain.errors import SaveFailed
+from mpitrain.errors import Diverged, SaveFailed
 
 
 def ranks_by_node(comm: Any) -> list[list[int]]:
@@ -87,6 +88,8 @@ class SnapshotWriter:
     ) -> list[str]:
         """Replace all snapshots but `keep` by `name`; return each node's error, or "". Collective.
 
+        Raises Diverged for a state with NaN, which is not kept.
+
         check: Runs on rank 0 after all nodes have listed their files, and before they remove any.
         So with the fence in it, no file of a later attempt is removed.
         """
@@ -104,9 +107,13 @@ class SnapshotWriter:
         error = prepared if isinstance(prepared, str) else ""
         plan.offsets = prepared if isinstance(prepared, Offsets) else plan.offsets
         offsets = None if error else plan.offsets
-        with BlockFile(directory.file(temporary), plan.blocks, offsets) as file:
+        with BlockFile(directory.file(temporary), plan.blocks, offsets, state.trained) as file:
             self._fill(channel, plan, sources, file)
-        errors = comm.all_gather_object(error or file.error)
+        replies = comm.all_gather_object((error or file.error, file.probes.found()))
+        errors = [error for error, _ in replies]
+        if nan := [*(path for _, paths in replies for path in paths), *state.nan]:
+            directory.remove([temporary] if is_first else [])
+            raise Diverged(f"step {name.step} holds {divergence.describe(nan)}")
         if is_first:
             error = next(filter(None, (errors[rank] for rank in self._nodes[self.node])), "")
             error = error or self._commit(plan, temporary, name)

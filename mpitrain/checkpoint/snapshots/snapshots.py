@@ -22,7 +22,7 @@ from typing import Any
 import torch
 
 from mpitrain.checkpoint.agree import described, on_all, on_root
-from mpitrain.checkpoint.format.layout import file_name
+from mpitrain.checkpoint.format.layout import SNAPSHOTS, file_name
 from mpitrain.checkpoint.reading.opening import Index, open_index
 from mpitrain.checkpoint.snapshots.snapshot_directory import Name, SnapshotDirectory, parse
 from mpitrain.checkpoint.snapshots.snapshot_load import Snapshot
@@ -33,12 +33,10 @@ from mpitrain.checkpoint.storage.prune import Pruner
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import ProcessGroupComm
 from mpitrain.config import environment
-from mpitrain.errors import CheckpointError, Damaged, SaveFailed, Unreadable, UsageError
+from mpitrain.errors import CheckpointError, Damaged, Diverged, SaveFailed, Unreadable, UsageError
 from mpitrain.runtime import cleanup, exit_hooks, launch
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
-
-RECORD = "snapshots.json"
 
 
 def is_failure(error: BaseException | None) -> bool:
@@ -152,10 +150,15 @@ class Snapshots:
         """Return whether this node has any."""
         return bool(self._directory.names())
 
-    def begin_load(self) -> None:
-        """List the snapshots that `load_newer` tries."""
+    def save_newest(self) -> None:
+        """Save the newest snapshot if no checkpoint is as new. Collective."""
+        if self._newest is not None and self._newest.step > self._find_saved_step(self._comm):
+            self._save_first_intact(self._comm, [self._newest])
+
+    def begin_load(self, step: int | None = None) -> None:
+        """List the snapshots that `load_newer` tries: all, or those of `step`."""
         self._open()
-        self._candidates = self._list(self._comm, ())
+        self._candidates = [x for x in self._list(self._comm, ()) if step in (None, x.step)]
         self._notes = []
         self._token = self._new_token()
         self._is_recorded = False
@@ -246,7 +249,11 @@ class Snapshots:
         """Call `finish` and `_close`. If either fails, keep the snapshots and fail the launch."""
         self._mark_if_unsaved(comm)  # first, because the first rank that fails ends all
         try:
-            finish()
+            try:
+                finish()
+            except Diverged:
+                self._close(comm)  # every snapshot is sound
+                raise
             self._close(comm)
         except CheckpointError as error:
             if self._newest is None or not self._is_unsaved():
@@ -385,14 +392,14 @@ class Snapshots:
     def _record(self, saved: int) -> None:
         loaded = self._loaded and str(self._loaded)
         text = json.dumps({"loaded": loaded, "token": self._token, "saved": saved})
-        filesystem.replace_file(self._shared.file(RECORD), text.encode(), durable=True)
+        filesystem.replace_file(self._shared.file(SNAPSHOTS), text.encode(), durable=True)
         self._is_recorded = True
 
     def _read_record(self) -> tuple[str | None, str | None]:
         """Return the name and the token of the valid snapshots."""
         filesystem.LookupCache(self._shared.path).refresh()
         with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
-            record = json.loads(filesystem.read_file(self._shared.file(RECORD), 1 << 12))
+            record = json.loads(filesystem.read_file(self._shared.file(SNAPSHOTS), 1 << 12))
             if self._newest_shared() >= record["saved"]:
                 return record["loaded"], record["token"]
         return None, None

@@ -12,13 +12,15 @@ import socket
 import time
 
 from mpitrain.checkpoint.format.layout import SHARED_RUN, file_name, step_of
-from mpitrain.checkpoint.storage import fence, files
-from mpitrain.errors import SaveFailed
+from mpitrain.checkpoint.storage import aside, fence, files
+from mpitrain.checkpoint.storage.history import History
+from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.utils import filesystem
 from mpitrain.utils.log import get_logger
 
 LOG = get_logger("mpitrain.checkpoint")
 FOREIGN_STALE = 48 * 3600  # seconds after which another host's unfinished file is taken for dead
+STEPS_SHOWN = 30
 
 
 class Directory:
@@ -27,6 +29,7 @@ class Directory:
     def __init__(self, path):
         self.path = os.path.abspath(os.fspath(path))
         self.read_only = False
+        self.history = History(self.path)
 
     def prepare(self):
         """Make the directory, remove what dead saves left; return a token for `probe`."""
@@ -55,6 +58,14 @@ class Directory:
         found = self._names()
         return sorted(((step_of(name), name) for name in found if step_of(name) is not None),
                       key=lambda pair: (_marker(pair[1]) not in found, pair), reverse=True)
+
+    def require(self, step):
+        """Raise UsageError unless there is a checkpoint of `step`."""
+        steps = sorted(other for other, _ in self.checkpoints())
+        if step not in steps:
+            shown = ", ".join(map(str, steps[-STEPS_SHOWN:])) or "none"
+            raise UsageError(f"there is no checkpoint of step {step} in {self.path}; its steps: "
+                             + "..., " * (len(steps) > STEPS_SHOWN) + shown)
 
     def abandoned(self):
         """Return the names of the checkpoints after which the run has gone back to a lower step."""
@@ -89,18 +100,26 @@ class Directory:
 
     def set_aside(self, name):
         """Take a checkpoint's name away, so that none is ever seen in part; return where it is."""
-        aside = self.file(fence.temporary_name(name))
+        nameless = self.file(fence.temporary_name(name))
         if fence.own_attempt() is None:
-            files.rename(self.file(name), aside)
-            return aside
-        os.mkdir(aside)  # once the next attempt has removed it, the rename fails
+            files.rename(self.file(name), nameless)
+            return nameless
+        os.mkdir(nameless)  # once the next attempt has removed it, the rename fails
         try:
             fence.check(f"remove {name}")
-            files.rename(self.file(name), os.path.join(aside, name))
+            files.rename(self.file(name), os.path.join(nameless, name))
         except (OSError, SaveFailed):
-            files.clean_up(aside)
+            files.clean_up(nameless)
             raise
-        return aside
+        return nameless
+
+    def move_aside(self, names, label):
+        """Move checkpoints, in order and with their marks, to a new subfolder; return its path."""
+        marked = [each for name in names for each in (name, _marker(name), _pin(step_of(name)))]
+        folder = aside.move_aside(self.path, marked, label)
+        for name in names:
+            self.record("moved", name, to=os.path.basename(folder))
+        return folder
 
     def sweep(self, now):
         """Remove temporary files whose owner is dead. now: seconds by the file system's clock."""
@@ -150,7 +169,7 @@ class Directory:
         line = json.dumps({"time": round(time.time(), 3), "event": event, "checkpoint": name,
                            **details}) + "\n"
         try:
-            descriptor = filesystem.open_regular(self.file("history.jsonl"),
+            descriptor = filesystem.open_regular(self.history.path,
                                                  os.O_WRONLY | os.O_APPEND | os.O_CREAT)
             try:
                 os.write(descriptor, line.encode())
@@ -161,11 +180,16 @@ class Directory:
 
     def pinned(self, step):
         """Say whether pruning must leave the checkpoint of `step`."""
-        return os.path.exists(self.file(f"step-{step:08d}.pin"))
+        return os.path.exists(self.file(_pin(step)))
+
+    def pinned_steps(self):
+        """Return the steps that are `pinned`, of those that have a checkpoint."""
+        found = self._names()
+        return {step for step in map(step_of, found) if step is not None and _pin(step) in found}
 
     def pin(self, step, pinned=True):
         """Pin the checkpoint of `step`, or no longer."""
-        self._mark(f"step-{step:08d}.pin", pinned)
+        self._mark(_pin(step), pinned)
 
     def _mark(self, name, present):
         path = self.file(name)
@@ -179,3 +203,7 @@ class Directory:
 
 def _marker(name):
     return name.removesuffix(".h5") + ".abandoned"
+
+
+def _pin(step):
+    return f"step-{step:08d}.pin"

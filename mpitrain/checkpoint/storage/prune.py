@@ -1,9 +1,11 @@
-"""Which old checkpoints go: keep the newest `keep`, every `keep_every`-th step, and the pinned.
+"""Which old checkpoints go: keep the newest `keep` and the pinned, such as milestones.
 
 Never one of the newest two that verify: if the newest turn out to be damaged there must be
 something behind them. A checkpoint that this process wrote counts as one of the two unread. But
 nothing is removed unless one that stays was read in full: the first of a run is read back, and a
 newer one is read before that one goes. Verdicts are remembered by inode, size and times.
+
+A file with NaN does not verify. And the newest file with an optimizer stays, for a resume.
 """
 
 import contextlib
@@ -11,11 +13,13 @@ import os
 from math import inf
 
 from mpitrain.checkpoint.agree import described
+from mpitrain.checkpoint.reading.opening import open_index
+from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.reading.verify import read_back, verify_file
-from mpitrain.checkpoint.storage import fence, files
+from mpitrain.checkpoint.storage import fence, files, retention
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.config import environment
-from mpitrain.errors import CheckpointError, Damaged, Mismatch, SaveFailed, Unreadable
+from mpitrain.errors import CheckpointError, Damaged, Diverged, Mismatch, SaveFailed, Unreadable
 from mpitrain.runtime.preemption import outcome
 
 WRITTEN, VERIFIED, FAILED = "written", "verified", "failed"
@@ -31,7 +35,9 @@ class Pruner:
 
     def __init__(self, directory, keep, keep_every=None, remove=files.remove,
                  defer=lambda work: work(), claims=None):
-        self.directory, self.keep, self.keep_every = directory, keep, keep_every
+        self.directory, self._options = directory, (keep, keep_every)
+        self._retention = None  # as it was before the last commit
+        self._parts = {}  # by `_key`, of the files whose parts the history lacks
         self._remove, self._defer = remove, defer
         self._claims, self._foreign = claims, set()  # the names of other jobs' checkpoints
         self._verdicts = {}  # (name, (inode, size, mtime, ctime), ...) -> WRITTEN, VERIFIED, FAILED
@@ -48,6 +54,31 @@ class Pruner:
         self._check(path, name)
         if self._claims:
             self._claims.claim(name, path)
+        self._retention = self._find_retention()
+
+    def parts_of(self, name):
+        """Return the parts of a checkpoint, such as "model" and "state['ema']"; none if damaged."""
+        line = self.directory.history.saves.get(name)
+        if line is not None and line.parts is not None:
+            return line.parts
+        key = self._key(name)
+        if key not in self._parts:
+            try:
+                with Reader(open_index(self.directory.file(name))) as reader:
+                    self._parts[key] = reader.parts()
+            except (Damaged, Mismatch):
+                self._parts[key] = []
+        return self._parts[key]
+
+    @property
+    def retention(self):
+        if self._retention is None:
+            self._retention = self._find_retention()
+        return self._retention
+
+    def _find_retention(self):
+        self.directory.history.refresh()
+        return retention.find(self.directory, *self._options)
 
     def _check(self, path, name):
         """Read back what is to become `name`, if it is the first or replaces the last verified one.
@@ -85,7 +116,7 @@ class Pruner:
         names = [name for _, name in self._own(upto)]
         if not self._any_verified(self._newest(upto)) and not any(map(self._verify, names)):
             return []
-        needed = self._newest_sound(names, 2)
+        needed = self._newest_sound(names, 2) + self._newest_resumable(names)
         old = self._old(upto)  # again: one may have been pinned during the reading
         return [name for name in reversed(old) if name in names and name not in needed]
 
@@ -98,10 +129,15 @@ class Pruner:
             self.directory.record("pruned", name)  # if the power fails it may be back, whole
         return gone
 
-    def after_commit(self, name, step, size, seconds):
+    def after_commit(self, name, step, size, seconds, parts=None):
         """Record and prune: the checkpoint is safe, so nothing here may fail the save."""
-        self.directory.record("saved", name, step=step, seconds=round(seconds, 3), ranks=size,
-                              **(self._claims.me if self._claims else {}))
+        details = {"step": step, "seconds": round(seconds, 3), "ranks": size, "parts": parts}
+        with self._tidying(name):
+            self._pin_milestones(step)
+            details["keep"] = self.retention.keep
+            others = [other for _, other in self.directory.checkpoints() if other != name]
+            details["first"] = bool(step and self._claims and self._claims.begins_run(others))
+        (self._claims or self.directory).record("saved", name, **details)
         if fence.is_superseded():
             return
         if environment().run_dir:
@@ -116,6 +152,13 @@ class Pruner:
                 self._defer(self._tidying(name)(lambda: self.prune(step)))  # it has much to read
             else:
                 self.prune(step)
+
+    def _pin_milestones(self, step):
+        keep_every = self._options[1]
+        is_milestone = keep_every and step % keep_every == 0
+        if steps := self.retention.milestones | ({step} if is_milestone else set()):
+            for each in steps - self.directory.pinned_steps():
+                self.directory.pin(each)
 
     @contextlib.contextmanager
     def _tidying(self, name):
@@ -134,15 +177,16 @@ class Pruner:
     def _newest(self, upto):
         """Return the names that stay because they are the newest."""
         names = [name for _, name in self._own(upto)]
-        return names[:self.keep and max(2, self.keep)]
+        keep = self.retention.keep
+        return names[:keep and max(2, keep)]
 
     def _old(self, upto):
         """Return the names that no option keeps, newest first."""
-        if self.keep is None:
+        keep, milestones = self.retention
+        if keep is None:
             return []
-        return [name for step, name in self._own(upto)[self.keep:]
-                if not (self.keep_every and step % self.keep_every == 0)
-                and not self.directory.pinned(step)]
+        staying = milestones | self.directory.pinned_steps()
+        return [name for step, name in self._own(upto)[keep:] if step not in staying]
 
     def _any_verified(self, names):
         with contextlib.suppress(FileNotFoundError):  # pruned by another job
@@ -161,6 +205,13 @@ class Pruner:
                     break
         return sound
 
+    def _newest_resumable(self, names):
+        """Return the newest of `names` with an optimizer that may be sound, in a list."""
+        for name in names:
+            if "optimizer" in self.parts_of(name) and self._newest_sound([name], 1):
+                return [name]
+        return []
+
     def _verify(self, name):
         """Return whether `name` verifies, reading it if that is not known. Raises Unreadable."""
         key = self._key(name)
@@ -170,7 +221,7 @@ class Pruner:
             try:
                 verify(self.directory.file(name))
                 self._verdicts[key] = VERIFIED
-            except (Damaged, Mismatch) as error:
+            except (Damaged, Diverged, Mismatch) as error:
                 self._verdicts[key] = FAILED
                 if written:
                     self._writes_work = False

@@ -14,7 +14,7 @@ import numpy
 
 from mpitrain.checkpoint.format import bulk
 from mpitrain.checkpoint.storage import files
-from mpitrain.checkpoint.writing import shared
+from mpitrain.checkpoint.writing import job, shared
 from mpitrain.errors import UsageError
 
 prepare, commit = shared.prepare, shared.commit
@@ -41,22 +41,22 @@ def write(task, _, data_at, comm):
     with h5py.File(task.path, "r+", driver="mpio", comm=comm.mpi) as file:
         together = h5py.h5p.create(h5py.h5p.DATASET_XFER)
         together.set_dxpl_mpio(h5py.h5fd.MPIO_COLLECTIVE)
-        sums = write_spans(file, task, data_at, together)
+        report = write_spans(file, task, data_at, together)
     descriptor = os.open(task.path, os.O_WRONLY)
     try:
         files.sync(descriptor)
     finally:
         os.close(descriptor)
-    return {"sums": sums}
+    return report
 
 
 def write_spans(file, task, data_at, transfer=None):
-    """Write this rank's Spans into an open file; return their checksums.
+    """Write this rank's Spans into an open file; return what `job.write_spans` does.
 
     Every rank takes part in every dataset but those that rank 0 alone knows of. transfer: the HDF5
     property list of the writes that all take part in.
     """
-    mine, by_span = {}, {}
+    mine, by_span, probes = {}, {}, job.Probes(task.entries, task.trained)
     for which, span in enumerate(task.spans()):
         mine.setdefault(span.entry, []).append((which, span))
     held = [Counter(span.entry for span in own) for own in task.every()]
@@ -65,9 +65,10 @@ def write_spans(file, task, data_at, transfer=None):
         for turn in range(max(count[number] for count in held)):
             which, span = own[turn] if turn < len(own) else (None, None)
             data = data_at(which) if span else memoryview(b"")
-            by_span[which] = bulk.sums(data, task.block)
+            by_span[which] = bulk.sums(data, task.block, probe=probes[number])
             _write(file[entry.path], entry, span, data, transfer if entry.held != "root" else None)
-    return [crc for which in range(len(task.spans())) for crc in by_span[which]]
+    sums = [crc for which in range(len(task.spans())) for crc in by_span[which]]
+    return {"sums": sums, "nan": probes.found()}
 
 
 def _write(dataset, entry, span, data, transfer):

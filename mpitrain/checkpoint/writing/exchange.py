@@ -19,6 +19,7 @@ from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem, run_clock
 
 PATIENCE = 1800.0  # seconds without news after which the others are taken for dead
+looks = 0  # of `ask`: a writer that waits for another does not hang itself
 
 
 def create(job):
@@ -39,12 +40,14 @@ def tell(job, what, value):
 
 def ask(job, what):
     """Wait for `what`; raises SaveFailed if the save failed meanwhile."""
+    global looks
     deadline, pause, lookups = (
         run_clock.now() + PATIENCE,
         0.001,
         filesystem.LookupCache(job.directory),
     )
     while True:
+        looks += 1
         lookups.refresh()
         if text := _read(job, what):
             return json.loads(text)

@@ -9,6 +9,7 @@ from array import array
 from functools import lru_cache
 from typing import NamedTuple
 
+from mpitrain.checkpoint.format import bulk, divergence
 from mpitrain.checkpoint.format.layout import (
     ALIGN_FROM,
     ALIGNMENT,
@@ -17,9 +18,11 @@ from mpitrain.checkpoint.format.layout import (
     block_of,
     first_blocks,
     spans,
+    step_of,
 )
-from mpitrain.checkpoint.storage import fence, files
+from mpitrain.checkpoint.storage import aside, fence, files
 from mpitrain.checkpoint.writing.output import write_runs
+from mpitrain.errors import Diverged
 
 _spans = lru_cache(maxsize=1)(spans)  # a save asks several times
 
@@ -38,6 +41,8 @@ class Job(NamedTuple):
     entries: tuple   # of Entry: what all hold or hold in rows; on rank 0 then what is its own
     single_writer: bool = False  # rank 0 writes all Spans, also the rows of the others
     threads: int = 2             # the most that may ask for the bytes of Spans
+    trained: tuple = ()          # the paths below which NaN means divergence
+    nan: tuple = ()              # the paths of such tensors with NaN that no entry shows as floats
 
     @property
     def path(self):
@@ -90,14 +95,31 @@ class Job(NamedTuple):
                                           for path, dtype, shape, itemsize, held in job.entries))
 
 
+class Probes(dict):
+    """A NanProbe by the number of each entry, which searches only if that is trained."""
+
+    def __init__(self, entries, trained):
+        self._entries, self._trained = entries, set(trained)
+
+    def __missing__(self, number):
+        path, dtype, *_ = self._entries[number]
+        is_trained = divergence.is_trained(path, self._trained)
+        return self.setdefault(number, bulk.NanProbe(dtype) if is_trained else bulk.NO_PROBE)
+
+    def found(self):
+        """Return the paths of the entries in which NaN was seen."""
+        return [self._entries[number].path for number in sorted(self) if self[number].found]
+
+
 def write_spans(path, job, offsets, data_at):
-    """Write and fsync this rank's Spans; return the CRC32 of their blocks, in order.
+    """Write and fsync this rank's Spans; return the CRC32 of their blocks, and the paths with NaN.
 
     offsets[k]: where the first byte of Span k goes. data_at(k) returns a buffer with its bytes.
     """
-    runs = ((offsets[which], data_at(which)) for which in range(len(offsets)))
-    nbytes = sum(span.hi - span.lo for span in job.spans())
-    return write_runs(path, runs, nbytes, job.block, job.threads)
+    own, probes = job.spans(), Probes(job.entries, job.trained)
+    runs = ((offsets[k], data_at(k), probes[own[k].entry]) for k in range(len(offsets)))
+    sums = write_runs(path, runs, sum(span.hi - span.lo for span in own), job.block, job.threads)
+    return {"sums": sums, "nan": probes.found()}
 
 
 def joined_sums(job, reports):
@@ -128,13 +150,33 @@ def write_integrity(path, made, sums):
         os.close(descriptor)
 
 
-def publish(job, check=None):
-    """Give a complete checkpoint its name, unless check(its temporary path) raises."""
+def publish(job, check=None, reports=()):
+    """Give a complete checkpoint its name, unless check(its temporary path) raises.
+
+    reports: from `write_spans` on every rank. Raises Diverged if one has seen NaN.
+    """
+    if paths := [*(path for report in reports for path in report["nan"]), *job.nan]:
+        raise Diverged(f"step {job.step} is not saved: training has diverged, with "
+                       f"{divergence.describe(paths)}. That state is in {_keep_diverged(job)}. "
+                       "Older checkpoints are untouched; remove the cause, and start again")
     if check is not None:
         check(job.path)
     fence.check(f"save {job.name}")
     files.rename(job.path, job.final)
     files.sync_directory(job.directory)
+
+
+def _keep_diverged(job):
+    """Make the checkpoint the only one in the folder for debugging; return its path there."""
+    fence.check(f"save {job.name}")
+    folder = os.path.join(job.directory, aside.DIVERGED)
+    os.makedirs(folder, exist_ok=True)
+    path = os.path.join(folder, job.name)
+    files.rename(job.path, path)
+    for name in os.listdir(folder):
+        if step_of(name) not in (None, job.step):
+            files.clean_up(os.path.join(folder, name))
+    return path
 
 
 def tensor_rows(job):

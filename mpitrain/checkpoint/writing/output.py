@@ -33,7 +33,7 @@ GAIN = 1.1        # how much faster the page cache must be, which costs a copy a
 def write_runs(path, runs, nbytes, block, threads=2):
     """Write runs of bytes into the file at `path` and fsync it; return the CRC32 of their blocks.
 
-    runs: iterable of (offset, buffer), drawn one at a time. nbytes: of all of them.
+    runs: iterable of (offset, buffer, NanProbe), drawn one at a time. nbytes: of all of them.
     threads: how many draw and write them, where that is past the page cache.
     """
     with Output(path, block, threads) as output:
@@ -78,31 +78,31 @@ class Output:
         return time.monotonic() - begun
 
     def _pieces(self, runs):
-        """Yield (list for checksums, number in it, offset, buffer of whole blocks or a rest)."""
+        """Yield (list for checksums, number in it, offset, whole blocks or a rest, NanProbe)."""
         size = max(self.block, PIECE // self.block * self.block)
-        for offset, data in runs:
+        for offset, data, probe in runs:
             found = [None] * -(-len(data) // size)
             self._found.append(found)
             for number, at in enumerate(range(0, len(data), size)):
-                yield found, number, offset + at, data[at:at + size]
+                yield found, number, offset + at, data[at:at + size], probe
 
     def _write_piece(self, piece):
-        found, number, offset, data = piece
+        found, number, offset, data, probe = piece
         if self._cached or offset % ALIGNMENT or len(data) < ALIGNMENT:
-            found[number] = bulk.sums(data, self.block)
+            found[number] = bulk.sums(data, self.block, probe=probe)
             self._through_cache(data, offset)
         else:
             try:
                 room = self._rooms.pop()
             except IndexError:  # the others are in use
                 room = memoryview(mmap.mmap(-1, max(self.block, PIECE)))
-            found[number] = self._past_cache(data, offset, room)
+            found[number] = self._past_cache(data, offset, room, probe)
             self._rooms.append(room)
 
-    def _past_cache(self, data, offset, room):
+    def _past_cache(self, data, offset, room, probe):
         """Write whole pages directly, the rest as usual; return the checksums."""
         aligned = not data.readonly and bulk.address(data) % ALIGNMENT == 0
-        found = bulk.sums(data, self.block, None if aligned else room)
+        found = bulk.sums(data, self.block, None if aligned else room, probe)
         whole = len(data) - len(data) % ALIGNMENT
         try:
             files.write_at(self._direct, (data if aligned else room)[:whole], offset)

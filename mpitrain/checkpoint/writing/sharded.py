@@ -25,7 +25,7 @@ def write(task, _, data_at, _comm=None):
     offsets = hdf5.create(path, [_piece(task.entries[span.entry], span) for span in spans])[
         "offsets"]
     files.reserve(path)
-    return {"sums": job.write_spans(path, task, offsets, data_at), "offsets": offsets}
+    return {**job.write_spans(path, task, offsets, data_at), "offsets": offsets}
 
 
 def commit(task, _, reports, check=None):
@@ -39,7 +39,7 @@ def commit(task, _, reports, check=None):
     made = hdf5.create(path, (), job.attributes(task, task.size), (rows, pieces, blocks))
     job.write_integrity(path, made, job.joined_sums(task, reports))
     files.sync_directory(task.path)
-    job.publish(task, check)
+    job.publish(task, check, reports)
 
 
 def shard_name(rank):

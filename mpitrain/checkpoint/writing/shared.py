@@ -21,12 +21,12 @@ def prepare(task):
 def write(task, offsets, data_at, _comm=None):
     """Write and fsync this rank's blocks; return their checksums."""
     if task.rank not in task.writers:
-        return {"sums": []}
+        return {"sums": [], "nan": []}
     places = [offsets[number] + lo for number, lo, _ in task.spans()]
-    return {"sums": job.write_spans(task.path, task, places, data_at)}
+    return job.write_spans(task.path, task, places, data_at)
 
 
 def commit(task, made, reports, check=None):
     """Write the checksums, and give the file its name."""
     job.write_integrity(task.path, made, job.joined_sums(task, reports))
-    job.publish(task, check)
+    job.publish(task, check, reports)

@@ -5,24 +5,29 @@ the others and commits, by files alone: once every rank has handed over its job,
 comes to be even if every training process is killed, unless the job is restarted: see `fence`.
 """
 
+import contextlib
 import json
 import mmap
 import os
+import select
 import socket
+import threading
 import time
 from logging.handlers import BufferingHandler
 from math import inf
 
-from mpitrain.checkpoint.agree import described
+from mpitrain.checkpoint.agree import explained
+from mpitrain.checkpoint.format import bulk
 from mpitrain.checkpoint.storage import fence, files
-from mpitrain.checkpoint.storage.claims import Claims
+from mpitrain.checkpoint.storage.claims import Claims, Standing
 from mpitrain.checkpoint.storage.directory import LOG, Directory
 from mpitrain.checkpoint.writing import exchange, sharded, shared
 from mpitrain.checkpoint.writing.job import Job
-from mpitrain.errors import Error
+from mpitrain.errors import Diverged, Error
 from mpitrain.runtime import attempts
 
 MODES = {"shared": shared, "sharded": sharded}
+BEAT = 0.25  # seconds between two signs of progress; see `connection`
 
 
 def main(descriptor, attempt="null"):
@@ -41,15 +46,18 @@ def main(descriptor, attempt="null"):
             job, options = Job.of(message["job"]), message["options"]
             if failed is not None:
                 exchange.clear(failed, failed=True)  # every rank has read it by now
-            if job.rank == 0 and pruner is None:
-                from mpitrain.checkpoint.storage.prune import Pruner
+            if job.rank == 0:
+                if pruner is None:
+                    from mpitrain.checkpoint.storage.prune import Pruner
 
-                directory = Directory(job.directory)
-                claims = Claims(directory, *options.pop("claims", ()))
-                pruner = Pruner(directory, **options, claims=claims)
-            error = _run(job, memory, pruner) or ""
+                    claims = Claims(directory := Directory(job.directory))
+                    pruner = Pruner(directory, *options["keep"], claims=claims)
+                claims.given = Standing.of(options["standing"])
+            with _showing_progress(jobs):
+                error = _run(job, memory, pruner, options["parts"])
             failed = job if error and job.rank == 0 else None
-            reply = {"error": error, "warnings": [record.getMessage() for record in log.buffer]}
+            reply = {"error": error and _told(job, error), "diverged": isinstance(error, Diverged),
+                     "warnings": [record.getMessage() for record in log.buffer]}
             log.flush()
             try:
                 jobs.sendall(json.dumps(reply).encode() + b"\n")
@@ -57,17 +65,39 @@ def main(descriptor, attempt="null"):
                 pass  # the training process is gone; what it asked for is done
 
 
-def _run(job, memory, pruner):
-    """Do one job; return None, or what went wrong."""
+@contextlib.contextmanager
+def _showing_progress(sock):
+    """Send an empty line whenever bytes were summed, or another writer was looked for."""
+    ended = threading.Event()
+
+    def beat():
+        last = None
+        while not ended.wait(BEAT):
+            if last != (last := (bulk.passes, exchange.looks)):
+                with contextlib.suppress(OSError):  # the rank is gone, or has enough of them
+                    if select.select([], [sock], [], 0)[1]:
+                        sock.send(b"\n")
+
+    thread = threading.Thread(target=beat, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+def _run(job, memory, pruner, parts=None):
+    """Do one job; return None, or its exception."""
     begun = time.monotonic()
     try:
         with fence.explain_errors(f"save {job.name}"):
             _write(job, _Spans(job, mmap.mmap(memory, 0)), pruner)
         if job.rank == 0:
-            pruner.after_commit(job.name, job.step, job.size, time.monotonic() - begun)
+            pruner.after_commit(job.name, job.step, job.size, time.monotonic() - begun, parts)
         return None
     except Exception as error:  # noqa: BLE001 - whatever it is, the training process must hear it
-        return _told(job, error)
+        return error.with_traceback(None)
     finally:
         os.close(memory)
 
@@ -103,8 +133,8 @@ def _write(job, data_at, pruner):
 def _told(job, error):
     """Return the words for `error`, the same wherever it is heard of."""
     if isinstance(error, Error) or job.size == 1:
-        return described(error)
-    return f"rank {job.rank} of {job.size}: {described(error)}"
+        return explained(error)
+    return f"rank {job.rank} of {job.size}: {explained(error)}"
 
 
 class _Spans:

@@ -48,7 +48,7 @@ from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
-from mpitrain.utils import torch_compat
+from mpitrain.utils import registered_methods, torch_compat
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
 from mpitrain.utils.optimizer_list import OptimizerList, check_not_zero, members_of, parameters_of
@@ -177,6 +177,9 @@ class RegisteredMethod:
     def _hook_optimizer_steps(self) -> None:
         """Follow the steps of our own optimizers, or without any those of all in the process."""
         self._discarded: DiscardedGradients | None = None
+        registered_methods.add(
+            self, self._params, self.comm.size, RegisteredMethod._is_within_round
+        )
         if self._optimizer is None:
             _without_optimizer().add(self)
             transport = self._strategy.transport
@@ -187,6 +190,9 @@ class RegisteredMethod:
         for member in members_of(self._optimizer):
             self._cleanup.callback(member.register_step_pre_hook(self._before_step).remove)
             self._cleanup.callback(member.register_step_post_hook(self._after_step).remove)
+
+    def _is_within_round(self) -> bool:
+        return not (self._strategy.level or self._strategy.model_average.active)
 
     def _watch_replicas(self, model: torch.nn.Module) -> None:
         """Warn if parameters outside `model` drift, and of an evaluation or exit within a round."""
@@ -584,6 +590,7 @@ class RegisteredMethod:
 
     def _detach(self) -> None:
         _states.discard(self)
+        registered_methods.remove(self)
         self._release()
         self._reducer.release()
 

@@ -188,6 +188,32 @@ def test_a_dead_writer_process_is_every_ranks_error_and_the_next_save_works(tmp_
 
 
 @pytest.mark.long
+@pytest.mark.waits
+def test_a_writer_that_hangs_is_named_and_obeys_the_timeout(tmp_path, monkeypatch, caplog):
+    def program(comm):
+        with Checkpoints(tmp_path, comm=comm) as checkpoints:
+            checkpoints.save(1, model=model(1.0), blocking=False)
+            checkpoints.load()
+            if comm.rank == 1:  # rank 0's writer waits for it, and is not to blame
+                checkpoints._background._process.send_signal(signal.SIGSTOP)
+                checkpoints._background._connection._timeout = 1
+            checkpoints.save(2, model=model(2.0), blocking=False)
+            with pytest.raises(
+                SaveFailed, match="of rank 1 has made no progress on step 2 for 1 s"
+            ):
+                checkpoints.save(3, model=model(3.0), blocking=False)
+            checkpoints.save(4, model=model(4.0), blocking=False)
+
+    monkeypatch.setenv("MPITRAIN_WARN_AFTER", "0.5")
+    together(2, program)
+    assert "of rank 1 has made no progress on step 2" in caplog.text
+    assert sorted(path.name for path in tmp_path.glob("*step*")) == [
+        "step-00000001.h5",
+        "step-00000004.h5",
+    ]
+
+
+@pytest.mark.long
 def test_waiting_for_an_earlier_save_is_counted(tmp_path):
 
     def program(comm):
@@ -294,7 +320,7 @@ except Exception as error:
     [
         (GONE, 1, "here"),
         (GONE + "del checkpoints", 1, "here"),
-        ("process.kill()", 1, "of rank 0 ended without a reply"),
+        ("process.kill()", 1, "of rank 0 ended with -9"),
         (GONE + CAUGHT, 0, "here"),
     ],
     ids=["exit", "del", "killed", "close"],

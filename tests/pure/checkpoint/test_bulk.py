@@ -7,9 +7,11 @@ import random
 import zlib
 
 import pytest
+import torch
 from patience import Clock
 
 from mpitrain.checkpoint.format import bulk
+from mpitrain.checkpoint.format.dtypes import NAN_ABOVE
 from mpitrain.checkpoint.reading import crew
 from mpitrain.checkpoint.storage import files
 from mpitrain.checkpoint.writing import output
@@ -124,6 +126,34 @@ def test_a_copy_is_exact_at_any_length_and_alignment(by):
             assert target == b"\xaa" * at + source[7 : 7 + length] + b"\xaa" * (800 - at - length)
 
 
+@pytest.mark.parametrize("name", NAN_ABOVE)
+def test_nan_is_found_where_torch_finds_it(by, tmp_path, name):
+    dtype, chance = getattr(torch, name), torch.Generator().manual_seed(1)
+    raw = torch.randint(256, (1 << 15,), dtype=torch.uint8, generator=chance)
+    is_nan = raw.view(dtype).isnan()
+    if dtype.itemsize > 1:  # random bytes hardly hold these
+        special = torch.tensor([torch.inf, -torch.inf, torch.nan, -torch.nan]).to(dtype)
+        raw = torch.cat([special.view(torch.uint8), raw])
+        is_nan = raw.view(dtype).isnan()
+    elements = raw.view(-1, dtype.itemsize)
+    numbers, nans = elements[~is_nan][:301], elements[is_nan]
+
+    def found(data):
+        data, probes = bytearray(data.numpy()), [bulk.NanProbe(name) for _ in range(3)]
+        (tmp_path / "file").write_bytes(data)
+        with open(tmp_path / "file", "rb") as file:
+            bulk.sums_of_file(file.fileno(), 0, len(data), 1024, probes[0])
+        assert bulk.sums(data, 1024, probe=probes[1]) == expected(data, 1024)
+        probes[2].scan(data)
+        return {probe.found for probe in probes}
+
+    assert found(elements[~is_nan]) == {False}
+    for number, place in enumerate((0, 1, 7, 130, 299, 300)):
+        data = numbers.clone()
+        data[place] = nans[number % len(nans)]
+        assert found(data) == {True}
+
+
 # ---- output --------------------------------------------------------------------------------------
 
 RUNS = [(0, 4096), (4096, 100), (8192, 3 * 8 * MIB + 4096 + 17), (40 * MIB + 1, 70000)]
@@ -138,7 +168,7 @@ def written(path, runs=RUNS, block=MIB, flaw=lambda data: data):
     path.write_bytes(bytes(len(whole)))
     found = output.write_runs(
         str(path),
-        ((at, flaw(bytes_)) for at, bytes_ in data),
+        ((at, flaw(bytes_), bulk.NO_PROBE) for at, bytes_ in data),
         sum(length for _, length in runs),
         block,
     )

@@ -37,6 +37,11 @@ def refuse_locks(monkeypatch):
     monkeypatch.setattr(fcntl, "fcntl", control)
 
 
+def resumed(checkpoints):
+    checkpoints.load()
+    return checkpoints
+
+
 def save(checkpoints, author, *steps, **options):
     for step in steps:
         checkpoints.save(step, extra={"author": author}, **options)
@@ -45,7 +50,7 @@ def save(checkpoints, author, *steps, **options):
 def authors(path):
     """Return who has written the newest checkpoint, and those that were moved away."""
     found = []
-    for folder in (path, *path.glob("conflict-*")):
+    for folder in (path, *path.glob("*-*-*-*/")):
         extra = {}
         Checkpoints(folder).load(extra=extra)
         found.append(extra["author"])
@@ -54,12 +59,15 @@ def authors(path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("mode, blocking", [("shared", False), ("sharded", True)])
-def test_the_step_of_a_running_job_is_refused(job, tmp_path, mode, blocking):
+def test_a_save_beside_a_running_job_is_refused_and_that_job_continues(
+    job, tmp_path, mode, blocking
+):
     first, second = job("a", mode=mode), job("b", mode=mode)
     save(first, "a", 1)
     with pytest.raises(SaveFailed, match=f"another job, process {os.getpid()} on .* own directory"):
         with second:
-            save(second, "b", 1, blocking=blocking)
+            save(second, "b", 7, blocking=blocking)
+    save(first, "a", 2)
     assert authors(tmp_path) == ["a", "b"]
 
 
@@ -84,13 +92,13 @@ def test_a_job_that_may_be_dead_blocks_nobody_and_loses_nothing(
     else:
         second = job("b")
     save(second, "b", 1, 1)
-    assert authors(tmp_path) == ["b", "a"] and caplog.text.count("claimed by another job") == 1
+    assert authors(tmp_path) == ["b", "a"] and caplog.text.count("are moved to") == 1
 
 
 def test_checkpoints_are_pruned_only_when_their_job_has_ended(job, tmp_path, caplog):
     first = job("a")
     save(first, "a", 1)
-    second = job("b", keep=2)
+    second = resumed(job("b", keep=2))
     save(second, "b", 2, 3, 4)
     assert steps_in(tmp_path) == [1, 3, 4] and caplog.text.count("are not pruned") == 1
     first.close()
@@ -101,7 +109,7 @@ def test_checkpoints_are_pruned_only_when_their_job_has_ended(job, tmp_path, cap
 def test_without_locks_what_another_job_saves_meanwhile_is_not_pruned(job, tmp_path, monkeypatch):
     refuse_locks(monkeypatch)
     save(job("earlier"), "earlier", 1)
-    first, second = job("a"), job("b", keep=2)
+    first, second = resumed(job("a")), resumed(job("b", keep=2))
     save(first, "a", 2)
     save(second, "b", 3, 4, 5)
     assert steps_in(tmp_path) == [2, 4, 5]
@@ -109,10 +117,11 @@ def test_without_locks_what_another_job_saves_meanwhile_is_not_pruned(job, tmp_p
 
 def test_a_checkpoint_of_another_job_does_not_stand_for_a_snapshot(job, tmp_path):
     second = job("b", local=tmp_path / "local")
-    save(job("a"), "a", 2)
     second.snapshot(1, extra={})
+    with job("a") as first:
+        save(first, "a", 2)
     second.close()
-    assert steps_in(tmp_path) == [1, 2]
+    assert steps_in(tmp_path) == [1]
 
 
 def test_own_objects_own_ranks_readers_and_ended_jobs_do_not_conflict(
@@ -120,7 +129,7 @@ def test_own_objects_own_ranks_readers_and_ended_jobs_do_not_conflict(
 ):
     with job("ended") as ended:
         save(ended, "ended", 1)
-    one, two, sibling = job("a"), job("a"), job("rank 1 under torchrun")
+    one, two, sibling = resumed(job("a")), job("a"), job("rank 1 under torchrun")
     job("reader").load(extra={})
     save(one, "one", 1), save(two, "two", 1)
     monkeypatch.setattr(ranks, "own_rank", lambda: 1)
@@ -143,7 +152,8 @@ def test_a_worker_that_outlives_its_killed_rank_holds_no_lock(tmp_path):
     os.read(started, 1), os.waitpid(rank, 0)
     later = Claims(directory)
     later.begin()
-    protected = later.protected()
+    [[claim]] = directory.history.claims.values()
+    locked = later._is_locked(claim.author)
     for descriptor in (started, ended, end):
         os.close(descriptor)
-    assert not protected and "saving" in (tmp_path / "history.jsonl").read_text()
+    assert locked is False

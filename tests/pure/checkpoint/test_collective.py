@@ -49,7 +49,7 @@ def test_datasets_written_in_boxes_have_the_bytes_of_every_span(tmp_path, size):
         job = Job(str(tmp_path), "file.h5", "-", "collective", 1, rank, size, 256, known)
         spans = job.spans()
         with h5py.File(path, "r+") as file:
-            sums = collective.write_spans(
+            report = collective.write_spans(
                 file,
                 job,
                 lambda which, spans=spans: memoryview(
@@ -58,7 +58,7 @@ def test_datasets_written_in_boxes_have_the_bytes_of_every_span(tmp_path, size):
                     )
                 ),
             )
-        assert len(sums) == sum(-(-(hi - lo) // 256) for _, lo, hi in spans)
+        assert len(report["sums"]) == sum(-(-(hi - lo) // 256) for _, lo, hi in spans)
     with open(path, "rb") as file:
         whole = file.read()
     for entry, offset in zip(entries, made["offsets"], strict=True):

@@ -1,8 +1,11 @@
 """A save that cannot be is an error on all ranks alike, and leaves nothing behind."""
 
+import gc
 import os
+import resource
 import threading
 
+import h5py
 import pytest
 import torch
 from checkpoint_ranks import ThreadComm, together
@@ -50,6 +53,27 @@ def test_one_ranks_failure_is_every_ranks_and_leaves_nothing(
         assert set(after) - set(before) == {"step-00000002.h5"}
     else:
         assert after == before
+
+
+@pytest.mark.parametrize("way", ["save", "snapshot"])
+def test_a_quota_leaves_no_hdf5_file_open(tmp_path, caplog, way):
+    """HDF5 would crash the process in a later garbage collection."""
+    checkpoints, parts = Checkpoints(tmp_path, local=tmp_path / "local"), Run().parts()
+    limits, before = resource.getrlimit(resource.RLIMIT_FSIZE), h5py.h5f.get_obj_count()
+    resource.setrlimit(resource.RLIMIT_FSIZE, (2000, limits[1]))
+    try:
+        if way == "save":
+            with pytest.raises(SaveFailed, match="file too large: .* raise the quota"):
+                checkpoints.save(1, **parts)
+        else:
+            assert checkpoints.snapshot(1, **parts) is None and "file too large" in caplog.text
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    gc.collect()
+    assert h5py.h5f.get_obj_count() <= before
+    with checkpoints:
+        getattr(checkpoints, way)(2, **parts)
+        assert checkpoints.load(**parts) == 2
 
 
 def test_too_little_space_is_known_before_anything_is_written(tmp_path, monkeypatch):

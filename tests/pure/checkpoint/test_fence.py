@@ -31,6 +31,7 @@ def begin(tmp_path, monkeypatch):
         (tmp_path / run).mkdir(exist_ok=True)
         Attempt(str(tmp_path / run), f"{job}.{number}", number).make_current()
         monkeypatch.setenv("MPITRAIN_RUN_DIR", str(tmp_path / run))
+        monkeypatch.setenv("MPITRAIN_JOB_ID", job)
         monkeypatch.setenv("MPITRAIN_LAUNCH", f"{job}.{number}")
         monkeypatch.setenv("MPITRAIN_RESTART_COUNT", str(number))
 
@@ -139,10 +140,10 @@ def test_background_writers_give_up_when_the_next_attempt_begins(tmp_path, begin
         if comm.rank == 0:
             begin(1)
             save(tmp_path / "out", mode, by="new")
-            assert REFUSED in checkpoints._background.poll(PATIENCE)
+            assert REFUSED in str(checkpoints._background.poll(PATIENCE)[1])
         comm.barrier()
         os.kill(writer, signal.SIGCONT)
-        reply = checkpoints._background.poll(PATIENCE)
+        reply = str(checkpoints._background.poll(PATIENCE)[1])
         checkpoints._background.close()
         return reply
 

@@ -1,4 +1,4 @@
-"""A load names the settings that it overrides, or keeps them. The oracle is plain torch."""
+"""A load keeps the settings that the program has edited. The oracle is plain torch."""
 
 import math
 import re
@@ -98,21 +98,31 @@ def test_an_unchanged_program_resumes_exactly_and_in_silence(store, caplog, kind
 
 
 @pytest.mark.parametrize("kind", ["constant", "cosine", "plateau", "by hand"])
-def test_a_change_is_named_in_each_start_until_the_program_chooses(store, caplog, kind):
+def test_the_program_may_take_the_saved_settings_in_place_of_its_own(store, caplog, kind):
     used = Program(kind).run(store, 4)
-    for keep in None, None, False:
-        used += Program(kind, 16, lr=0.01).run(store, 1, keep_settings=keep)
-    assert used == Program(kind).train(7)
-    first, second = caplog.messages
-    assert first == second and "lr is 0.01 in the program and 0.1 in the checkpoint" in first
-    assert ("T_max is 16 in the program and 8" in first) == (kind == "cosine")
+    for _ in range(2):
+        used += Program(kind, 16, lr=0.01).run(store, 1, keep_settings=False)
+    assert used == Program(kind).train(6) and not caplog.messages
+
+
+def test_a_rate_that_was_set_by_hand_stays_in_an_unchanged_program(store):
+    (first := Program("function")).run(store, 2)
+    first.optimizer.param_groups[0]["lr"] = 0.5
+    store.save(2, **first.parts)
+    assert Program("function").run(store, 1)[0] == 0.5
+
+
+def test_a_setting_without_a_record_stays_as_it_was_saved(store, caplog):
+    store.save(1, **Program("constant").parts)  # without a load
+    assert Program("constant", weight_decay=0.5).run(store, 1)[2] == 0.01 and not caplog.messages
 
 
 @pytest.mark.parametrize("kind", [kind for kind in SCHEDULES if kind not in ("own", "by hand")])
 @pytest.mark.parametrize("change", [{"length": 20}, {"lr": 0.01, "weight_decay": 0.5}])
-def test_kept_settings_continue_as_if_the_run_had_begun_with_them(store, caplog, kind, change):
+def test_edited_settings_continue_as_if_the_run_had_begun_with_them(store, caplog, kind, change):
     Program(kind).run(store, 5)
-    used = Program(kind, **change).run(store, 1, keep_settings=True)
+    is_unprovable = "function" in kind and "length" in change  # the state dict does not show it
+    used = Program(kind, **change).run(store, 1, keep_settings=is_unprovable or None)
     used += Program(kind, **change).run(store, 2)
     (plain := Program(kind, **change)).train(5)
     assert used == pytest.approx(plain.train(3), rel=1e-12)
@@ -203,8 +213,8 @@ def test_the_record_of_release_af840808_is_compared(tmp_path, caplog):
     with mt.Checkpoints(shutil.copytree(released, tmp_path / "run")) as store:
         store.load(**(same := Program("by hand")).parts, keep_settings=True)
         assert same.train(1) == Program("by hand").train(5)[-3:] and not caplog.messages
-        store.load(**Program("by hand", lr=0.01).parts)
-    assert "lr is 0.01 in the program and 0.1 in the checkpoint" in caplog.text
+        store.load(**(edited := Program("by hand", lr=0.01)).parts)
+    assert edited.train(1)[0] == 0.01
 
 
 @pytest.mark.parametrize("keep", [None, True])

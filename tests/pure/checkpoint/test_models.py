@@ -99,4 +99,4 @@ def test_functions_among_the_options_stay_those_of_the_program(tmp_path):
         checkpoints.save(1, model=model, optimizer=optimizers[0])
         checkpoints.load(model=model, optimizer=optimizers[1])
     group = optimizers[1].param_groups[0]
-    assert (group["decays"], group["lr"]) == (decays, 0.1)
+    assert (group["decays"], group["lr"]) == (decays, 0.2)

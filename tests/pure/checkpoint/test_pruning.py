@@ -66,17 +66,15 @@ def test_damage_behind_the_newest_keeps_the_older_sound_one(tmp_path):
     assert steps_in(tmp_path) == [1, 2, 3, 4]
 
 
-def test_a_new_run_in_a_used_directory_loses_nothing_and_is_told(tmp_path, caplog):
+def test_a_run_that_goes_back_keeps_its_later_steps_until_it_passes_them(tmp_path):
     for step in (1000, 2000, 3000):
         saved(tmp_path, Run(), step)
     for step in (100, 200, 300, 400):
         saved(tmp_path, Run(), step, keep=2)
     assert steps_in(tmp_path) == [300, 400, 1000, 2000, 3000]
-    assert caplog.text.count("holds step 3000 of another run") == 1
     assert Checkpoints(tmp_path).load() == 400
-    caplog.clear()
     saved(tmp_path, Run(), 3000, keep=2)
-    assert steps_in(tmp_path) == [400, 3000] and "another run" not in caplog.text
+    assert steps_in(tmp_path) == [400, 3000]
     assert Checkpoints(tmp_path).load() == 3000 and not list(tmp_path.glob("*.abandoned"))
 
 

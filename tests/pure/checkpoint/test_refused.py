@@ -172,7 +172,7 @@ def test_reordered_parameters_get_their_own_state(tmp_path):
     together(
         1,
         lambda comm: Checkpoints(tmp_path, comm=comm).load(
-            model=other.model, optimizer=other.optimizer
+            model=other.model, optimizer=other.optimizer, scheduler=False, scaler=False
         ),
     )
     for mine, theirs in zip(run.model.parameters(), other.model.parameters(), strict=True):

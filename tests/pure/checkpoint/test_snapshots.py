@@ -340,14 +340,14 @@ def test_a_run_inside_an_exception_handler_ends_with_a_checkpoint(cluster):
 def test_a_superseded_attempt_changes_no_snapshot(cluster, monkeypatch):
     old, new = (attempts.Attempt(str(cluster.path), f"id{number}", number) for number in (0, 1))
     old.make_current()
-    monkeypatch.setattr(launch, "attempt", lambda: old)
+    monkeypatch.setattr(launch, "attempt", lambda *_: old)
     woken = Checkpoints(cluster.shared, local=cluster.path / "a")
     woken.snapshot(1, extra={})
     new.make_current()
-    monkeypatch.setattr(launch, "attempt", lambda: new)
+    monkeypatch.setattr(launch, "attempt", lambda *_: new)
     cluster.write("a", 2, 3)
     before = cluster.files("a")
-    monkeypatch.setattr(launch, "attempt", lambda: old)
+    monkeypatch.setattr(launch, "attempt", lambda *_: old)
     with pytest.raises(SaveFailed, match="refusing to take a snapshot of step 4"):
         woken.snapshot(4, extra={})
     woken.close()

@@ -40,7 +40,8 @@ def test_a_checkpoint_loads_whole_on_another_number_of_ranks(ranks, tmp_path, mo
     def load(comm):
         model = GPT(layers=1, width=8, heads=4, context=16)
         adamw = torch.optim.AdamW(model.parameters())
-        assert Checkpoints(tmp_path, comm=comm).load(model=model, optimizer=adamw) == 6
+        checkpoints = Checkpoints(tmp_path, comm=comm)
+        assert checkpoints.load(model=model, optimizer=adamw, scheduler=False) == 6
         return model, adamw
 
     with torch.random.fork_rng(), h5py.File(RELEASED / "step-00000006.h5") as file:

@@ -25,7 +25,7 @@ def commit(directory, claims):
     except SaveFailed:
         return "refused"
     temporary.rename(directory.file(NAME))
-    directory.record("saved", NAME, **claims.me)
+    claims.record("saved", NAME)
     return "saved"
 
 
