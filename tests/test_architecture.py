@@ -27,7 +27,7 @@ LAYERS = [
     {"__main__"},
 ]
 CLI_LAYERS = [  # the same rule within cli/
-    {"common"},
+    {"common", "rollback_adapters"},
     {"launcher", "submit", "rollback"},
     {"perfmodel", "reports"},
     {"bench", "preflight", "describe"},

@@ -19,21 +19,23 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from operator import attrgetter
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy
 import torch
 from torch.utils import data
 
-from mpitrain.checkpoint.contents.hyperparameters import scheduler_settings
+from mpitrain.checkpoint.contents import hyperparameters
+from mpitrain.checkpoint.data_sketch import sketch_data
 from mpitrain.checkpoint.settings import (
+    CONCEALED,
     NO_RECORD,
     UNSET,
+    Difference,
     SettingVerdict,
     attribute,
+    conceal,
     differences,
     digest,
     options_of,
@@ -47,28 +49,28 @@ from mpitrain.utils.log import get_logger
 from mpitrain.utils.user_code import warn
 
 LOG = get_logger(__name__)
-MAIN_OPTIONS = {f"optimizer.{name}" for name in ("lr", "weight_decay", "momentum", "betas")}
 RESTART = "_restart.json"  # Trainer does not upload a file of this name
 COMMAND_LINE = "the command line"  # the names of its options end with this
+OPTION_NAME = re.compile(r"[a-z_]+\d{0,2}")  # a key that a message may show, unless it is new
+DATA_VALUES = "the content of "  # how the names of a dataset's sketches begin
 INDEX_LISTS = (list, tuple, range, numpy.ndarray, torch.Tensor)
 _results: Counter[str] = Counter()  # calls of `train` or `fit` that have returned, by directory
 
 
-class Refused(enum.IntEnum):
-    """When a finished run refuses a change. Each level includes the cases of the lower ones."""
+class Refused(enum.Enum):
+    """Whether a finished run refuses a change, because its model is not what the program trains."""
 
-    ALWAYS = 3
-    IN_SWEEP = 2  # with new values on the command line, or in the process that finished the run
-    IF_NAMED = 1  # with `experiment=`
-    NEVER = 0
+    ALWAYS = enum.auto()
+    IF_FLOAT = enum.auto()  # among a program's own values, those are rates, weights or thresholds
+    NEVER = enum.auto()
 
 
 class OnResume(enum.Enum):
     """What becomes of a change if training continues."""
 
     APPLIES = enum.auto()
-    OVERRIDDEN = enum.auto()  # by the checkpoint
-    MIXES = enum.auto()  # the weights or the position belong to other data or another model
+    REAPPLIED = enum.auto()  # the load overrides it, and `apply_edits` undoes that
+    MIXES = enum.auto()  # refused, unless a checkpoint is named: it is other data or another model
     REFUSED = enum.auto()  # unless the program has named a checkpoint of another directory
 
 
@@ -79,14 +81,17 @@ class Policy(NamedTuple):
     on_resume: OnResume = OnResume.APPLIES
     scales: bool = False  # it may follow the number of ranks, and is then not refused
     per_rank: bool = False  # it describes one rank, so it is unknown on another number of ranks
+    private: bool = False  # it may hold a secret, so its text is recorded as digests
 
 
 class Change(NamedTuple):
     """A known difference from the saved run."""
 
     text: str
-    policy: Policy
+    is_refused: bool = False  # by a finished run
+    on_resume: OnResume = OnResume.APPLIES
     setting: str = ""
+    follows_ranks: bool = False  # the number of ranks has changed too, which may be the reason
 
     def __str__(self) -> str:
         return self.text
@@ -109,7 +114,7 @@ def note_result(directory: Any, writes: bool = True) -> None:
     _results[directory] += 1
     if writes:
         counts = launch.restart_counts()
-        _write_restart(directory, counts and {"counts": counts, "command": _command_line()})
+        _write_restart(directory, counts and {"counts": counts, "command": command_line()})
 
 
 def note_requeue(writes: bool) -> None:
@@ -120,6 +125,8 @@ def note_requeue(writes: bool) -> None:
 
 
 def _write_restart(directory: str, content: Mapping[str, Any]) -> None:
+    if launch.is_measuring():
+        return
     path = Path(directory, RESTART)
     with suppress(OSError):  # without the file, a restart is judged like any other start
         path.unlink(missing_ok=True)
@@ -135,7 +142,7 @@ def is_restart(directory: Any) -> bool:
         old = json.loads(filesystem.read_file(path))
     except (OSError, ValueError):
         return False
-    if old.get("command") != _command_line():
+    if old.get("command") != command_line():
         return bool(old.get("requeued"))
     return launch.is_restart_of(old["counts"])
 
@@ -151,12 +158,13 @@ class Experiment:
     def __init__(self, name: Any, model: torch.nn.Module, ranks: int) -> None:
         self.record: dict[str, Any] = {"values": {}, "ranks": ranks}
         self._policies: dict[str, Policy] = {}
-        self._is_named = name is not None
+        self._keys: dict[str, str] = {}  # of the dicts in private settings, by their digests
         self.add({"experiment": check_name(name)}, Refused.ALWAYS, OnResume.REFUSED)
         trains = bytes(param.requires_grad for param in model.parameters())
         summary = f"{sum(trains)} of {len(trains)} (digest {digest(trains)})"
-        self.add({"the set of trainable parameters": summary}, Refused.IF_NAMED)
-        self.add(_command_line())
+        self.add({"the set of trainable parameters": summary}, Refused.ALWAYS)
+        self.add(_describe_layers(model), Refused.ALWAYS)
+        self.add(command_line())
 
     def add(
         self,
@@ -166,34 +174,30 @@ class Experiment:
         *,
         scales: bool = False,
         per_rank: bool = False,
+        private: bool = False,
     ) -> None:
         """Add settings. The other arguments are their `Policy`."""
-        self.record["values"].update(plain(values))
-        self._policies.update(dict.fromkeys(values, Policy(refused, on_resume, scales, per_rank)))
+        for name, value in plain(values).items():
+            self.record["values"][name] = conceal(value, self._keys) if private else value
+            self._policies[name] = Policy(refused, on_resume, scales, per_rank, private)
 
     def add_optimizers(self, optimizers: Sequence[Any], ignore: tuple[str, ...] = ()) -> None:
         """Add their classes and options, except the options that are named in `ignore`."""
         self.add({"optimizers": [type(each).__name__ for each in optimizers]}, Refused.ALWAYS)
         options = {name: x for name, x in options_of(optimizers).items() if name not in ignore}
-        for name, value in options.items():
-            refused = Refused.IN_SWEEP if name in MAIN_OPTIONS else Refused.IF_NAMED
-            self.add({name: value}, refused, OnResume.OVERRIDDEN, scales=True)
+        self.add(options, Refused.ALWAYS, OnResume.REAPPLIED, scales=True, private=True)
 
-    def add_schedulers(self, schedulers: Sequence[Any], refused: Refused) -> None:
-        """Add their classes, which are `refused`, and their settings."""
-        self.add({"schedulers": [type(each).__name__ for each in schedulers]}, refused)
-        self.add(schedules_of(schedulers), Refused.NEVER, OnResume.OVERRIDDEN)
+    def add_schedulers(self, schedulers: Sequence[Any], refused: Refused = Refused.ALWAYS) -> None:
+        """Add their classes, and their settings, which are `refused`."""
+        self.add({"schedulers": [type(each).__name__ for each in schedulers]}, Refused.ALWAYS)
+        self.add(schedules_of(schedulers), refused, OnResume.REAPPLIED, scales=True, private=True)
 
     def add_data(self, name: str, length: int | None, parts: Sequence[Any]) -> None:
-        """Add a dataset's length, and the indices in `parts`: itself and its samplers."""
-        if length is not None:
-            lengths = {f"the length of {name}": length}
-            self.add(lengths, Refused.ALWAYS, OnResume.MIXES, per_rank=True)
-        own = list(_indices(parts[0]))
-        sampled = [indices for part in parts[1:] for indices in _indices(part)]
-        refused = Refused.ALWAYS if own and not sampled else Refused.IF_NAMED
-        digests = {f"the digest of {name}'s indices": own + sampled}
-        self.add(digests, refused, OnResume.MIXES, per_rank=True)
+        """Add a dataset's length, its content, and the indices in `parts`: itself and samplers."""
+        values: dict[str, Any] = {} if length is None else {f"the length of {name}": length}
+        values[f"the digest of {name}'s indices"] = [x for part in parts for x in _indices(part)]
+        values |= {DATA_VALUES + name + key: x for key, x in sketch_data(parts[0]).items()}
+        self.add(values, Refused.ALWAYS, OnResume.MIXES, per_rank=True)
 
     def judge(
         self,
@@ -204,11 +208,10 @@ class Experiment:
         finished: bool,
         automatic: bool,
         remedy: str,
-        excess: Sequence[Change] = (),
-        replaceable: bool = False,
-        in_effect: Mapping[str, Any] = MappingProxyType({}),
+        restarted: bool = False,
+        excess: Sequence[str] = (),
     ) -> None:
-        """Raise Mismatch if the checkpoint is of another experiment, or warn of harmful changes.
+        """Raise Mismatch if the checkpoint is of another experiment, or warn if it may be.
 
         Args:
             saved: The record of the checkpoint at `path`, or None.
@@ -216,39 +219,36 @@ class Experiment:
             finished: Whether nothing would be trained.
             automatic: False if the program has named the checkpoint, and so wants its state.
             remedy: How to start a new experiment.
+            restarted: Whether this is an automatic restart of the job that saved the checkpoint.
             excess: How a finished run is longer than this start asks for.
-            replaceable: Whether the caller answers Mismatch by training anew, which is harmless.
-            in_effect: The settings of optimizers and schedulers after the load, if it is done.
         """
-        saved = saved or {"values": {}, "ranks": None}
-        recorded = _recorded_values(saved)
-        changes = self._find_changes(recorded, is_resized=saved["ranks"] != self.record["ranks"])
+        changes = self._find_changes(saved, logs=True)
         path, directory = str(path), os.path.realpath(directory)
         advice = f"for a new experiment, {remedy}"
         is_own = automatic or Path(os.path.realpath(path)).is_relative_to(directory)
-        if is_own and any(change.policy.on_resume is OnResume.REFUSED for change in changes):
+        if is_own and any(change.on_resume is OnResume.REFUSED for change in changes):
             raise Mismatch(f"{path!r} is of another experiment: {summarize(changes)}; {advice}")
         if finished:
-            lowest = self._lowest_refused(recorded, directory, replaceable)
-            _judge_finished([*excess, *changes], lowest, path, directory, advice)
-        elif harmful := [x for x in changes if self._harms_resume(x, automatic, in_effect)]:
-            warn(
-                f"resuming from {path!r}, although {summarize(harmful)}. The checkpoint's weights, "
-                "data position, optimizer options and schedule apply. Undo the change, or assign "
-                "new options when training starts (for another rate, scale each group's 'lr' and "
-                f"'initial_lr', and the scheduler's base_lrs); {advice}"
-            )
+            changes = [*(Change(text, is_refused=True) for text in excess), *changes]
+            _judge_finished(changes, path, directory, advice, restarted or is_restart(directory))
+        elif automatic:
+            _judge_unfinished(changes, path, advice, restarted)
 
     def is_other_in_sweep(self, saved: Any) -> bool:
         """Return whether the record `saved` is of another command, with other training settings."""
-        is_resized = saved["ranks"] != self.record["ranks"]
-        changes = self._find_changes(_recorded_values(saved), is_resized)
+        changes = [x for x in self._find_changes(saved) if not x.setting.startswith(DATA_VALUES)]
         is_other_command = any(change.setting.endswith(COMMAND_LINE) for change in changes)
-        return is_other_command and any(change.policy.refused for change in changes)
+        return is_other_command and any(change.is_refused for change in changes)
 
-    def _find_changes(self, recorded: dict[str, Any], is_resized: bool) -> list[Change]:
-        """Return what is known to have changed. Log the unknown too."""
-        current = self.record["values"]
+    def find_edits(self, saved: Any) -> list[str]:
+        """Return how the program's optimizers and schedulers differ from the record `saved`."""
+        return [x.text for x in self._find_changes(saved) if x.on_resume is OnResume.REAPPLIED]
+
+    def _find_changes(self, saved: Any, logs: bool = False) -> list[Change]:
+        """Return what is known to have changed. `logs` lists that, and the unknown."""
+        saved = saved or {"values": {}, "ranks": None}
+        recorded, current = _recorded_values(saved), self.record["values"]
+        is_resized = saved["ranks"] != self.record["ranks"]
         if COMMAND_LINE in recorded:  # it is recorded whole, so a missing option was not given
             options = {name: UNSET for name in recorded | current if name.endswith(COMMAND_LINE)}
             recorded, current = options | recorded, options | current
@@ -257,50 +257,117 @@ class Experiment:
             policy, old = self._policies.get(name, Policy()), recorded.get(name, NO_RECORD)
             if is_resized and policy.per_rank:
                 old = NO_RECORD
-            if is_resized and policy.scales:
-                policy = policy._replace(refused=Refused.NEVER)
+            if policy.private:
+                old = conceal(old)  # older releases have recorded the text itself
+            follows_ranks = is_resized and policy.scales
             for difference in differences(old, value, name):
-                LOG.info("compared with the checkpoint, %s", difference)
+                text = self._describe(difference)
+                if logs:
+                    LOG.info("compared with the checkpoint, %s", text)
                 if difference.verdict is SettingVerdict.CHANGED:
-                    changes.append(Change(str(difference), policy, name))
+                    is_refused = _is_refused(difference, policy.refused) and not follows_ranks
+                    changes.append(Change(text, is_refused, policy.on_resume, name, follows_ranks))
         return changes
 
-    def _lowest_refused(
-        self, recorded: dict[str, Any], directory: str, replaceable: bool
-    ) -> Refused:
-        """Return from which level on a finished run refuses the changes of this start."""
-        if self._is_named or replaceable:
-            return Refused.IF_NAMED
-        is_same_command = _command_line().items() <= recorded.items()
-        has_new_values = COMMAND_LINE in recorded and not is_same_command
-        return Refused.IN_SWEEP if has_new_values or _results[directory] else Refused.ALWAYS
+    def _describe(self, difference: Difference) -> str:
+        """Show the keys that look like names of options, if both starts have them."""
 
-    def _harms_resume(self, change: Change, automatic: bool, in_effect: Mapping[str, Any]) -> bool:
-        if change.policy.on_resume is OnResume.OVERRIDDEN:
-            return bool(in_effect.get(change.setting) != self.record["values"][change.setting])
-        return automatic and change.policy.on_resume is OnResume.MIXES
+        def reveal(found: re.Match[str]) -> str:
+            key = self._keys.get(found[0], "")
+            is_last = found.end() == len(difference.name)
+            is_new = is_last and difference.recorded == UNSET
+            return key if OPTION_NAME.fullmatch(key) and not is_new else found[0]
+
+        return str(difference._replace(name=CONCEALED.sub(reveal, difference.name)))
+
+
+def _is_refused(difference: Difference, refused: Refused) -> bool:
+    if refused is not Refused.IF_FLOAT:
+        return refused is Refused.ALWAYS
+    kinds = {type(difference.recorded), type(difference.current)}
+    return float in kinds and kinds <= {float, int}
+
+
+def _judge_unfinished(changes: list[Change], path: str, advice: str, restarted: bool) -> None:
+    """Refuse other data or another model. A restart continues, as does a job of another size."""
+    mixed = [change for change in changes if change.on_resume is OnResume.MIXES]
+    if not restarted and any(not change.follows_ranks for change in mixed):
+        raise Mismatch(
+            f"{path!r} is of a run with other data or another model: {summarize(mixed)}. Undo "
+            f"the change, or name that checkpoint to continue from it anyway; {advice}"
+        )
+    if mixed:
+        warn(
+            f"resuming from {path!r}, although {summarize(mixed)}. The checkpoint's weights and "
+            f"data position apply; {advice}"
+        )
 
 
 def _judge_finished(
-    changes: list[Change], lowest_refused: Refused, path: str, directory: str, advice: str
+    changes: list[Change], path: str, directory: str, advice: str, restarted: bool
 ) -> None:
     """Refuse or warn of changes, because this start returns the old model."""
-    changes = sorted(changes, key=attrgetter("policy.refused"), reverse=True)
-    restarted, earlier_calls = is_restart(directory), _results[directory]
-    if restarted:  # the minor ones may hold the job's id or its scratch folder
-        changes = [change for change in changes if change.policy.refused > Refused.NEVER]
+    refused = [change for change in changes if change.is_refused]
+    minor = [change for change in changes if not change.is_refused]
+    changes = refused if restarted else refused + minor  # those may hold the job's scratch folder
+    earlier_calls = _results[directory]
     if earlier_calls:  # the number lets each fold's warning through Python's filter of repeats
         text = f"this process has already finished that run (this is its start {earlier_calls + 1})"
-        changes.append(Change(f"{text}, and each experiment needs its own directory", Policy()))
+        changes = [*changes, Change(f"{text}, and each experiment needs its own directory")]
     if not changes:
         return
     text = f"{path!r} may be of another experiment: {summarize(changes)}"
     text += f". That run has ended, so nothing is trained; {advice}"
-    highest = Refused.NEVER if restarted else changes[0].policy.refused
-    if highest >= lowest_refused:
+    if refused and not restarted:
         raise Mismatch(text)
-    is_wrong_model = highest > Refused.NEVER or earlier_calls
-    warn(text, ResultWarning if is_wrong_model else MPITrainUserWarning)
+    warn(text, ResultWarning if earlier_calls else MPITrainUserWarning)
+
+
+def optimizer_parts(optimizers: Sequence[Any], schedulers: Sequence[Any]) -> dict[str, Any]:
+    """Return these as the `parts` that `hyperparameters` takes."""
+    first, *others = schedulers or [None]
+    state = {f"scheduler[{number}]": each for number, each in enumerate(others, 1)}
+    return {"optimizer": list(optimizers), "scheduler": first, "state": state}
+
+
+def remember_settings(parts: Mapping[str, Any]) -> None:
+    """Note the settings with which a run begins, for `hyperparameters.record`."""
+    hyperparameters.resolve(hyperparameters.settings_of(parts), None, False, False)
+
+
+def apply_edits(
+    before: list[hyperparameters.Settings], records: Any, is_edited: bool, warns: bool
+) -> None:
+    """Give the loaded optimizers and schedulers the settings that the user has edited. Local.
+
+    Args:
+        before: Their `hyperparameters.settings_of`, from before the load.
+        records: The checkpoint's `hyperparameters.record`; None if it has none.
+        is_edited: Whether `Experiment.find_edits` has found any. Without `records`, that is the
+            only proof.
+    """
+    keep = True if records is None and is_edited else None
+    hyperparameters.resolve(before, records or {}, keep, warns)
+
+
+def _describe_layers(model: torch.nn.Module) -> dict[str, Any]:
+    """Return the kinds of torch's layers without weights, such as "Dropout(0.1)".
+
+    A load notices no change of those. A scripted module hides their classes.
+    """
+    found = set()
+    for module in model.modules():
+        kind = type(module)
+        if issubclass(kind, torch.jit.ScriptModule):
+            return {}
+        package, _, group = kind.__module__.rpartition(".")
+        if package == "torch.nn.modules" and group in ("activation", "dropout", "loss", "pooling"):
+            names = getattr(kind, "__constants__", ())
+            values = [attribute(module, name) for name in names]
+            floats = [repr(value) for value in values if type(value) is float and value]
+            if floats or group != "dropout":  # dropout with a rate of 0 does nothing
+                found.add(f"{kind.__name__}({', '.join(floats)})")
+    return {"the set of layers without weights": " ".join(sorted(found))}
 
 
 def schedules_of(schedulers: Sequence[Any]) -> dict[str, Any]:
@@ -308,7 +375,7 @@ def schedules_of(schedulers: Sequence[Any]) -> dict[str, Any]:
     return {
         f"scheduler {index} ({type(scheduler).__name__}){name}": value
         for index, scheduler in enumerate(schedulers)
-        for name, value in scheduler_settings(scheduler).items()
+        for name, value in hyperparameters.scheduler_settings(scheduler).items()
     }
 
 
@@ -330,7 +397,7 @@ def _indices(part: Any) -> Iterator[Any]:
             yield from _indices(dataset)
 
 
-def _command_line() -> dict[str, Any]:
+def command_line() -> dict[str, Any]:
     """Return the words of the command line by the option that they follow."""
     found: dict[str, Any] = {}
     words = found[COMMAND_LINE] = []

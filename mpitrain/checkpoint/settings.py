@@ -9,7 +9,8 @@ training has reached since then are no settings. There are three verdicts:
     UNKNOWN  There is no record, or the value is an object that JSON cannot describe. This is
              logged, and the load restores what torch would.
 
-Values are recorded as JSON, without running the program's code.
+Values are recorded as JSON, without running the program's code. Free text may be a password or a
+token, so the adapters `conceal` it.
 """
 
 from __future__ import annotations
@@ -32,11 +33,13 @@ import numpy
 import torch
 
 CLASS = "$class"  # an object is {CLASS: its class's name, "value": ...}; without a value if unknown
+SKETCH = "$sketch"  # a summary of data is {SKETCH: [a number, its tolerance]}
 UNSET = "(not set)"  # a key that a recorded dict lacks
 NO_RECORD: Any = object()  # a setting that the earlier start has not recorded
 NOT_OPTIONS = {"params", "param_names", "initial_lr", "fused", "foreach", "capturable"}
 SHOWN = 20  # differences in a message
-DIGEST = re.compile(r"'[0-9a-f]{16}'|text #[0-9a-f]{6}")  # of a tensor, or of a command's word
+CONCEALED = re.compile(r"text #[0-9a-f]{6}")
+DIGEST = re.compile(rf"'[0-9a-f]{{16}}'|{CONCEALED.pattern}|\{SKETCH}")  # it tells a reader nothing
 
 
 class SettingVerdict(enum.IntEnum):
@@ -58,8 +61,8 @@ class Difference(NamedTuple):
     def __str__(self) -> str:
         if self.verdict is SettingVerdict.UNKNOWN:
             return f"{self.name} has no record, or cannot be compared"
-        text = f"{self.name} was {self.recorded!r:.100} and is {self.current!r:.100}"
-        return f"{self.name} has changed" if DIGEST.search(text) else text
+        values = f"was {self.recorded!r:.100} and is {self.current!r:.100}"
+        return f"{self.name} {'has changed' if DIGEST.search(values) else values}"
 
 
 def compare(recorded: Any, current: Any) -> SettingVerdict:
@@ -75,7 +78,11 @@ def differences(recorded: Any, current: Any, name: str = "") -> Iterator[Differe
         yield Difference(name, SettingVerdict.UNKNOWN, recorded, current)
         return
     old, new = _without_class(recorded), _without_class(current)
-    if isinstance(old, dict) and isinstance(new, dict) and old.keys() & new.keys():
+    if isinstance(old, dict) and isinstance(new, dict) and SKETCH in old.keys() & new.keys():
+        (first, _), (second, tolerance) = old[SKETCH], new[SKETCH]
+        if abs(first - second) > tolerance:
+            yield Difference(name, SettingVerdict.CHANGED, old, new)
+    elif isinstance(old, dict) and isinstance(new, dict) and old.keys() & new.keys():
         for key in old | new:
             yield from differences(old.get(key, UNSET), new.get(key, UNSET), f"{name}.{key}")
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
@@ -95,6 +102,25 @@ def _without_class(value: Any) -> Any:
     if isinstance(value, dict) and CLASS in value:
         return value.get("value", value[CLASS])
     return value
+
+
+def conceal(value: Any, keys: dict[str, str] | None = None) -> Any:
+    """Return a result of `plain` with a digest in place of each text, the keys of dicts included.
+
+    A concealed value stays as it is. `keys` receives the text of each key by its digest.
+    """
+    if isinstance(value, str):
+        is_concealed = CONCEALED.fullmatch(value)
+        return value if is_concealed else f"text #{digest(value.encode(errors='replace'))[:6]}"
+    if isinstance(value, list):
+        return [conceal(item, keys) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if CLASS in value:
+        return {key: conceal(item, keys) for key, item in value.items()}
+    if keys is not None:
+        keys.update({conceal(key): key for key in value})
+    return {conceal(key): conceal(item, keys) for key, item in value.items()}
 
 
 def summarize(changes: Sequence[object]) -> str:

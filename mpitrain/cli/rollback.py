@@ -6,11 +6,16 @@ from mpitrain.checkpoint.format.layout import SHARED_RUN, SNAPSHOTS, file_name
 from mpitrain.checkpoint.reading.verify import verify_file
 from mpitrain.checkpoint.storage import aside
 from mpitrain.checkpoint.storage.directory import Directory
+from mpitrain.cli import rollback_adapters as adapters
 from mpitrain.errors import Damaged, Diverged, UsageError
 
 
 def roll_back(path: str, step: int) -> str:
     """Move what is later than `step` into a new subfolder; return a line that says so."""
+    if adapters.is_trainer_directory(path):
+        return adapters.roll_back_trainer(path, step)
+    if adapters.is_lightning_directory(path):
+        return adapters.roll_back_lightning(path, step)
     directory = Directory(path)
     if os.path.exists(directory.file(SHARED_RUN)):
         raise UsageError(

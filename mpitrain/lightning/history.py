@@ -28,12 +28,12 @@ def find_newest(root: str, accept: Callable[[str], bool] = bool) -> str | None:
 def read_history(root: str) -> list[str]:
     """Return the listed checkpoints that exist. `ModelCheckpoint` removes old ones."""
     path = os.path.join(root, HISTORY)
-    lines = get_filesystem(root).read_text(path).splitlines() if _exists(path) else []
+    lines = get_filesystem(root).read_text(path).splitlines() if exists(path) else []
     paths = [line if "://" in line else os.path.join(root, line) for line in lines]
-    return [path for path in paths if _exists(path)]
+    return [path for path in paths if exists(path)]
 
 
-def _exists(path: str) -> bool:
+def exists(path: str) -> bool:
     """Raise I/O errors, which the `exists` of fsspec takes for a missing file."""
     if "://" not in path:
         revalidate(path)  # after a restart, NFS may remember that the last attempt missed it
@@ -58,15 +58,25 @@ def is_truncated(path: str) -> bool:
         return is_zip and file.read(4) != b"PK\5\6"
 
 
+def listed_name(root: str, path: str) -> str:
+    """Paths below `root` are listed as relative ones, so that the run can be moved."""
+    root, path = (each if "://" in each else os.path.abspath(each) for each in (root, path))
+    return path.removeprefix(os.path.join(root, ""))
+
+
 def append_history(root: str, saved: str) -> None:
-    """List `saved` last. Paths below `root` are relative, so that the run can be moved."""
-    root, saved = (path if "://" in path else os.path.abspath(path) for path in (root, saved))
-    paths = [*(path for path in read_history(root) if path != saved), saved]
-    text = "".join(path.removeprefix(os.path.join(root, "")) + "\n" for path in paths)
+    """List `saved` last."""
+    name = listed_name(root, saved)
+    others = (listed_name(root, path) for path in read_history(root))
+    names = [*(other for other in others if other != name), name]
+    replace_text(root, HISTORY, "".join(f"{each}\n" for each in names))
+
+
+def replace_text(root: str, name: str, text: str) -> None:
     filesystem = get_filesystem(root)
-    history = os.path.join(root, HISTORY)
+    path = os.path.join(root, name)
     filesystem.makedirs(root, exist_ok=True)
-    temporary = os.path.join(root, fence.temporary_name(HISTORY))
+    temporary = os.path.join(root, fence.temporary_name(name))
     filesystem.write_text(temporary, text)
-    fence.check(f"list {saved} in {history}")
-    filesystem.mv(temporary, history)
+    fence.check(f"write {path}")
+    filesystem.mv(temporary, path)

@@ -13,12 +13,15 @@ from typing import Any
 
 from torch.serialization import get_unsafe_globals_in_checkpoint
 
+from mpitrain.checkpoint.adapter_nan import OPTIMIZER_STATE, find_saved_nan, holds_nan
+from mpitrain.runtime import launch as launches
 from mpitrain.utils.log import get_logger
 
 from . import internals
-from .framework import TorchCheckpointIO, get_filesystem, rank_zero_warn
+from .framework import TorchCheckpointIO, get_filesystem, rank_zero_only, rank_zero_warn
 from .history import find_newest, is_truncated, read_history
 from .restart import savers
+from .run_files import label_of, read_labels
 
 LOG = get_logger(__name__)
 PATH_TYPES = (PosixPath, PurePosixPath)  # harmless to unpickle, but not on torch's list
@@ -35,8 +38,11 @@ def launch(
         call = inspect.signature(function).bind(*args, **kwargs)
         is_fit = trainer is not None and trainer.state.fn == "fit"
         if is_fit and "ckpt_path" in call.arguments:
+            data = call.arguments.get("datamodule"), call.arguments.get("train_dataloaders")
             call.arguments["ckpt_path"] = trainer.strategy._choose_checkpoint(
                 trainer,
+                module=call.arguments.get("model"),
+                datamodule=next((x for x in data if hasattr(type(x), "hparams")), None),
                 path=call.arguments["ckpt_path"],
                 weights_only=call.arguments.get("weights_only"),
             )
@@ -45,31 +51,93 @@ def launch(
     return type(launcher).launch(launcher, run, trainer=trainer)
 
 
-def find_last(trainer: Any, weights_only: bool | None, stopped: str) -> str:
-    """Resolve `ckpt_path="last"`, or return "last" if Lightning's own choice stands.
+class Search:
+    """Looks for a checkpoint to resume, and passes over those that hold NaN. Local.
 
-    It does unless the run has a file whose name begins with `stopped`.
-    Lightning tells runs apart by the directory of `ModelCheckpoint`, so they may share a root.
+    Attributes:
+        diverged: The files that it has passed over.
     """
-    root = trainer.default_root_dir
-    folders = _saver_folders(trainer)
-    is_of_this_run = cache(partial(_is_of_this_run, trainer, folders, weights_only))
 
-    def is_own_stop(path: str) -> bool:
-        return Path(path).name.startswith(stopped) and is_of_this_run(path)
+    def __init__(self, trainer: Any, module: Any, weights_only: bool | None) -> None:
+        self._trainer = trainer
+        self._root = trainer.default_root_dir
+        self._module = module  # tells parameters from buffers; without it, only optimizers count
+        self._weights_only = weights_only
+        self._labels = read_labels(self._root)
+        self._is_sound = cache(self._check)
+        self.diverged: list[str] = []
 
-    if find_newest(root, is_own_stop) is None:
-        return "last"
-    ours = find_newest(root, is_of_this_run)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # that there is none
-        lightnings = internals.resolve_last(trainer)
-    if ours is None:
-        return "last"
-    if not lightnings or is_truncated(lightnings):
-        return ours
-    # Another strategy may have continued the run.
-    return str(max(ours, lightnings, key=lambda path: get_filesystem(path).modified(path)))
+    def newest(self, run_of: str | None = None) -> str | None:
+        """Return the newest sound checkpoint of any run, or of the run that saved `run_of`."""
+
+        def accept(path: str) -> bool:
+            is_of_run = run_of is None or self._run_of(path) == self._run_of(run_of)
+            return is_of_run and self._is_sound(path)
+
+        return find_newest(self._root, accept)
+
+    def _run_of(self, path: str) -> str:
+        return str(label_of(self._labels, self._root, path).get("run", ""))
+
+    def own_save(self, program: list[str]) -> str | None:
+        """In an automatic restart, return the newest checkpoint that this `fit` has saved."""
+        if not any(launches.restart_counts().values()):
+            return None
+        path = find_newest(self._root, partial(self._is_own_save, program))
+        if path and self._weights_only is not False and _unsafe_names(path):
+            return None  # its save has warned; a failing load would end the job
+        return path
+
+    def _is_own_save(self, program: list[str], path: str) -> bool:
+        label = label_of(self._labels, self._root, path)
+        if not label.get("step") or label["program"][:1] != program[:1]:
+            return False
+        counts = label["restarts"]
+        if label["program"] != program:  # a requeue may run several programs; our launcher runs one
+            counts = {job: count for job, count in counts.items() if job == launches.job_id()}
+        return bool(launches.is_restart_of(counts))
+
+    def last(self, stopped: str) -> str | None:
+        """Resolve `ckpt_path="last"`. Return "last" if Lightning has none, and is to say so.
+
+        Lightning's own choice stands unless it has diverged, or the run has a file whose name
+        begins with `stopped`. Lightning tells runs apart by the directory of `ModelCheckpoint`, so
+        they may share a root.
+        """
+        trainer = self._trainer
+        folders = _saver_folders(trainer)
+        is_of_this_run = cache(partial(_is_of_this_run, trainer, folders, self._weights_only))
+
+        def is_own_stop(path: str) -> bool:
+            return Path(path).name.startswith(stopped) and is_of_this_run(path)
+
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # that there is none
+            lightnings = internals.resolve_last(trainer)
+        is_usable = bool(lightnings) and not is_truncated(lightnings) and self._is_sound(lightnings)
+        if not self.diverged and find_newest(self._root, is_own_stop) is None:
+            return str(lightnings or "last")
+        ours = find_newest(self._root, lambda path: is_of_this_run(path) and self._is_sound(path))
+        found = [path for path in (ours, is_usable and lightnings) if path]
+        # Another strategy may have continued the run.
+        return max(found, key=lambda path: get_filesystem(path).modified(path), default=None)
+
+    def _check(self, path: str) -> bool:
+        """Return whether a checkpoint holds no NaN. One that was saved unchecked is read."""
+        if label_of(self._labels, self._root, path):
+            return True
+        try:
+            checkpoint = self._trainer.strategy.load_checkpoint(path, self._weights_only)
+        except Exception:  # the resume itself raises this, on all ranks
+            return True
+        found = find_saved_nan(checkpoint.get("state_dict", {}).items(), self._module)
+        if holds_nan([each.get("state") for each in checkpoint.get("optimizer_states", ())]):
+            found = found or OPTIMIZER_STATE
+        if found:
+            self.diverged.append(path)
+            text = "skipping the diverged checkpoint %r: %s holds NaN"
+            rank_zero_only(LOG.warning)(text, path, found)
+        return not found
 
 
 def _is_of_this_run(
@@ -118,10 +186,9 @@ def warn_if_unreadable(root: str, plugin: Any) -> bool:
     """Return whether it has warned that the newest file holds what a resume would refuse."""
     names = []
     if type(getattr(plugin, "checkpoint_io", plugin)) is TorchCheckpointIO:  # maybe asynchronous
-        with suppress(Exception):  # a diagnostic must not end the run; the next save tries again
+        with suppress(OSError, IndexError):  # the next save tries again
             path = read_history(root)[-1]
-            with get_filesystem(path).open(path, "rb") as file:
-                names = sorted(set(get_unsafe_globals_in_checkpoint(file)) - PATH_NAMES)
+            names = _unsafe_names(path)
     if names:
         rank_zero_warn(
             f"the next start cannot read {path!r} with torch's default weights_only=True, because "
@@ -129,3 +196,10 @@ def warn_if_unreadable(root: str, plugin: Any) -> bool:
             "--weights_only false), or leave them out, as with save_hyperparameters(ignore=...)"
         )
     return bool(names)
+
+
+def _unsafe_names(path: str) -> list[str]:
+    """Return the classes and functions in a file that `weights_only=True` refuses."""
+    with suppress(Exception), get_filesystem(path).open(path, "rb") as file:  # of another format
+        return sorted(set(get_unsafe_globals_in_checkpoint(file)) - PATH_NAMES)
+    return []

@@ -33,7 +33,7 @@ from .framework import PACKAGE, Callback, callbacks, is_overridden, rank_zero_on
 LOG = get_logger(__name__)
 COUNTERS = ("ready", "started", "processed", "completed")
 REPEATABLE = (callbacks.GradientAccumulationScheduler, callbacks.StochasticWeightAveraging)
-MONITORING = (callbacks.EarlyStopping, callbacks.ModelCheckpoint)
+MONITORING = (callbacks.EarlyStopping, callbacks.Checkpoint)
 
 
 class _LoopStage(enum.Enum):

@@ -6,30 +6,47 @@ Each setting of the experiment says when a finished run refuses a change of it; 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterator, Mapping
 from pathlib import PurePath
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from torch.utils import data
 
-from mpitrain.checkpoint.experiment import INDEX_LISTS, Experiment, Refused, schedules_of
-from mpitrain.checkpoint.settings import attribute, options_of
+from mpitrain.checkpoint.experiment import (
+    INDEX_LISTS,
+    Experiment,
+    Refused,
+    check_name,
+    command_line,
+    count_results,
+    optimizer_parts,
+)
+from mpitrain.checkpoint.settings import attribute, conceal, digest, plain
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.optim.options import resolve_method
 
 from . import internals
-from .framework import CombinedLoader, DistributedSamplerWrapper, callbacks, rank_zero_warn
+from .framework import CombinedLoader, DistributedSamplerWrapper, callbacks
 from .loaders import PositionedLoader
 from .position import is_builtin
 
 LENGTHS = ("max_epochs", "max_steps", "min_epochs", "min_steps")
-SETTINGS = ("precision", "gradient_clip_val")
-MINOR_SETTINGS = ("gradient_clip_algorithm", "overfit_batches")
+SETTINGS = ("precision", "gradient_clip_val", "gradient_clip_algorithm", "overfit_batches")
 ASK_LENGTH = (data.DistributedSampler, data.RandomSampler, data.SequentialSampler)  # of the dataset
 RATES = ("optimizer.lr", "optimizer.max_lr", "optimizer.min_lr")
 _searched = WeakKeyDictionary[Any, tuple[str, ...]]()  # by trainer, the options that a Tuner sets
+
+
+class Choice(NamedTuple):
+    """Which checkpoint a `fit` loads, and why."""
+
+    path: Any = None
+    is_automatic: bool = False  # False if the program has named it
+    is_restart: bool = False  # this is an automatic restart of the `fit` that saved it
+    joins_run: bool = False  # it continues the run that saved it, and does not branch from that
 
 
 class _LoaderParts(NamedTuple):
@@ -63,16 +80,44 @@ def describe(trainer: Any) -> Experiment:
     experiment = Experiment(strategy.experiment, trainer.lightning_module, trainer.world_size)
     method = dict(resolve_method(strategy.compressor, strategy.synchronizer or "bsp"))
     experiment.add(method | _read_settings(trainer, SETTINGS), refused=Refused.ALWAYS)
-    experiment.add(_read_settings(trainer, MINOR_SETTINGS), refused=Refused.IF_NAMED)
     limit = repr(trainer.limit_train_batches)  # 1 is one batch, and 1.0 all
-    experiment.add({"limit_train_batches": limit}, refused=Refused.IF_NAMED, per_rank=True)
+    experiment.add({"limit_train_batches": limit}, refused=Refused.ALWAYS, per_rank=True)
     if is_tuning(trainer):
         _searched[trainer] = RATES  # each start may find another rate
     experiment.add_optimizers(trainer.optimizers, ignore=_searched.get(trainer, ()))
-    experiment.add_schedulers(_schedulers(trainer), Refused.ALWAYS)
-    experiment.add(_read_hyperparameters(trainer.lightning_module, "module"))
-    experiment.add(_read_hyperparameters(trainer.datamodule, "data"))
+    is_searched = trainer in _searched  # a schedule or a hyperparameter may repeat that rate
+    experiment.add_schedulers(schedulers(trainer), Refused.NEVER if is_searched else Refused.ALWAYS)
+    for label, owner in ("module", trainer.lightning_module), ("data", trainer.datamodule):
+        refused = Refused.NEVER if is_searched else Refused.IF_FLOAT
+        experiment.add(_read_hyperparameters(owner, label), refused, scales=True, private=True)
     return experiment
+
+
+def searches_rate(trainer: Any) -> bool:
+    """Return whether a search, and not the program, sets the rate with which a run begins."""
+    finders = [x for x in trainer.callbacks if isinstance(x, callbacks.LearningRateFinder)]
+    return trainer in _searched or bool(finders)
+
+
+def identify_program(trainer: Any, module: Any, datamodule: Any) -> list[str]:
+    """Return two digests that tell this `fit` from the others of a job, before its `setup`.
+
+    The second is that of all hyperparameters and folders, which may also be named after a start.
+    """
+    hparams = plain([_read_hyperparameters(x, "") for x in (module, datamodule)])
+    names = plain([[x.dirpath, x.filename] for x in savers(trainer)])
+    call = count_results(trainer.default_root_dir), check_name(trainer.strategy.experiment)
+    essentials = [command_line(), call, list(_numbers(hparams))]
+    parts = essentials, [hparams, names]
+    return [digest(json.dumps(part, sort_keys=True).encode()) for part in parts]
+
+
+def _numbers(value: Any) -> Iterator[Any]:
+    if isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _numbers(item)
+    elif isinstance(value, int | float):
+        yield value
 
 
 def _read_settings(trainer: Any, names: tuple[str, ...]) -> dict[str, Any]:
@@ -83,11 +128,20 @@ def _read_hyperparameters(owner: Any, label: str) -> dict[str, Any]:
     hparams = getattr(owner, "hparams", {})
     if not isinstance(hparams, dict):
         return {f"{label}.hparams": hparams}
-    return {f"{label}.hparams.{key}".rstrip("."): value for key, value in dict.items(hparams)}
+    values = {}
+    for key, value in dict.items(hparams):
+        is_name = not key or str(key).isidentifier()
+        values[f"{label}.hparams.{key if is_name else conceal(str(key))}".rstrip(".")] = value
+    return values
 
 
-def _schedulers(trainer: Any) -> list[Any]:
+def schedulers(trainer: Any) -> list[Any]:
     return [config.scheduler for config in trainer.lr_scheduler_configs]
+
+
+def parts_of(trainer: Any) -> dict[str, Any]:
+    """Return the optimizers and schedulers, for `hyperparameters`."""
+    return optimizer_parts(trainer.optimizers, schedulers(trainer))
 
 
 def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None:
@@ -101,9 +155,9 @@ def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None
         name = f"training dataset {index}"
         experiment.add_data(name, _dataset_length(parts.sampler), [parts.dataset, parts.sampler])
         order = {key: attribute(parts.sampler, key) for key in ("seed", "shuffle")}
-        experiment.add({f"{name}'s sampler": order})
+        experiment.add({f"{name}'s sampler": order}, refused=Refused.ALWAYS)
         batch_sizes.append(_global_batch_size(parts.batch_sampler, batches_per_step))
-    experiment.add({"the global batch size": batch_sizes}, refused=Refused.IF_NAMED, scales=True)
+    experiment.add({"the global batch size": batch_sizes}, refused=Refused.ALWAYS, scales=True)
     steps = trainer.num_training_batches / accumulation
     experiment.add({"the steps of an epoch": steps}, per_rank=True)
 
@@ -140,20 +194,30 @@ def _global_batch_size(batch_sampler: Any, batches_per_step: int) -> int | str:
     return size * batches_per_step
 
 
-def judge(trainer: Any, experiment: Experiment, saved: Any, finished: bool, newest: Any) -> None:
-    """Judge a resume on rank 0, which alone knows its data, and raise on all ranks. Collective."""
+def judge(
+    trainer: Any, experiment: Experiment, entry: Mapping[str, Any], finished: bool, choice: Choice
+) -> None:
+    """Judge a resume on rank 0, which alone knows its data, and raise on all ranks. Collective.
+
+    `entry` is our part of the checkpoint.
+    """
     refusal = None
+    is_shortened = 0 < trainer.max_steps < trainer.global_step and choice.is_automatic
+    excess = []
+    if is_shortened and entry.get("max_steps", trainer.max_steps) != trainer.max_steps:
+        excess = [f"it has {trainer.global_step} steps, more than max_steps={trainer.max_steps}"]
     try:
         if trainer.is_global_zero:
             experiment.judge(
-                saved,
+                entry.get("experiment"),
                 path=trainer.ckpt_path,
                 directory=trainer.default_root_dir,
                 finished=finished,
-                automatic=trainer.ckpt_path == newest,
+                automatic=choice.is_automatic,
+                restarted=choice.is_restart,
                 remedy="use another default_root_dir (save_hyperparameters(ignore=...) leaves out "
                 "values that do not matter)",
-                in_effect=options_of(trainer.optimizers) | schedules_of(_schedulers(trainer)),
+                excess=excess,
             )
     except Mismatch as error:
         refusal = error
@@ -255,10 +319,8 @@ def _has_same_logger_name(trainer: Any, saver: Any, state: Mapping[str, Any]) ->
     return saved.parent.parent == current.parent.parent
 
 
-def warn_if_only_best_is_saved(trainer: Any) -> None:
-    complete = [saver for saver in savers(trainer) if not saver.save_weights_only]
-    if complete and all(saver.monitor and saver.save_top_k > 0 for saver in complete):
-        rank_zero_warn(
-            f"checkpoints are saved only when {complete[0].monitor!r} improves, so a crash loses "
-            "all training since then: add a second ModelCheckpoint() without a monitor"
-        )
+def saves_only_best(trainer: Any) -> bool:
+    """Return whether a resumable checkpoint is saved at most when a metric improves."""
+    best = [saver for saver in savers(trainer) if saver.monitor and saver.save_top_k > 0]
+    regular = [x for x in savers(trainer) if x not in best and not x.save_weights_only]
+    return bool(best) and not regular

@@ -13,15 +13,18 @@ Lightning performs a resume itself, and calls the strategy on the way. In this o
                                 states of the optimizers and the method
     process_dataloader          skips the batches that are done
     on_train_start              compares the settings, which include the loaders, restores the
-                                generators and metrics, and does what was due after the save
+                                generators and metrics, and does what was due after the save;
+                                before the program's hooks, `_apply_edits` has run
     on_train_batch_start        forgets the checkpoint
 
 A run that has ended never reaches `on_train_start`, so `_restore_loop` compares its settings.
-`position` knows Lightning's loop, `restart` the settings and callbacks, and `history` the files.
+`position` knows Lightning's loop, `restart` the settings and callbacks, and `history` and
+`run_files` the files.
 """
 
 from __future__ import annotations
 
+import glob
 import math
 import os
 import signal
@@ -36,11 +39,20 @@ import torch
 import torch.distributed as dist
 
 from mpitrain import config, trace
-from mpitrain.checkpoint.contents import modules, rng
-from mpitrain.checkpoint.experiment import check_name, note_requeue, note_result
-from mpitrain.checkpoint.storage import fence
+from mpitrain.checkpoint.adapter_nan import diverged, find_nan
+from mpitrain.checkpoint.agree import described
+from mpitrain.checkpoint.contents import hyperparameters, modules, rng
+from mpitrain.checkpoint.experiment import (
+    apply_edits,
+    check_name,
+    note_requeue,
+    note_result,
+    remember_settings,
+)
+from mpitrain.checkpoint.settings import summarize
+from mpitrain.checkpoint.storage import aside, fence
 from mpitrain.comm.stopping import StopMonitor
-from mpitrain.errors import NotInThisVersion, UsageError
+from mpitrain.errors import NotInThisVersion, SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.runtime import launch, steps, worker_signals
@@ -61,6 +73,8 @@ from .framework import (
     DDPStrategy,
     SLURMEnvironment,
     Trainer,
+    callbacks,
+    get_filesystem,
     is_overridden,
     rank_zero_info,
     rank_zero_only,
@@ -69,28 +83,33 @@ from .framework import (
 from .history import append_history, find_newest, read_history
 from .loaders import PositionedLoader, has_our_sampler, reload_train_loader, set_epoch
 from .position import LoopPosition, describe_epoch, ends_epoch, ends_run, validation_is_due
+from .restart import Choice
+from .run_files import RunFiles
 
 LOG = get_logger(__name__)
 KEY = "mpitrain"
 STOPPED = "stopped-step="  # how the name of a checkpoint at a stop begins
 FINISHED = "finished-step="  # and of one at the end of training
+LATEST = "latest-step="  # and of one after an epoch, if the program saves only its best model
 
 
 def last_checkpoint(trainer: Trainer) -> str | None:
     """Return the path of the newest checkpoint of this run, or None before the first. Local.
 
-    It considers all complete checkpoints that `MPITrainStrategy` has saved with the same
+    It considers all sound checkpoints that `MPITrainStrategy` has saved with the same
     `default_root_dir`, at a stop, at the end or for `ModelCheckpoint`. Pass it to `fit` as
     `ckpt_path`, or let `MPITrainStrategy(resume=True)` do so.
     """
     if os.path.isdir(trainer.default_root_dir):
         fence.remove_superseded(trainer.default_root_dir)
-    newest = find_newest(trainer.default_root_dir)
     strategy = getattr(trainer, "strategy", None)
-    if isinstance(strategy, MPITrainStrategy):
-        strategy._records_end = True
-        strategy._newest = newest
-    return newest
+    if not isinstance(strategy, MPITrainStrategy):
+        return find_newest(trainer.default_root_dir)
+    search = loading.Search(trainer, strategy.lightning_module, weights_only=None)
+    strategy._records_end = True
+    strategy._asks_for_newest = True
+    strategy._newest = search.newest()
+    return strategy._newest
 
 
 class MPITrainStrategy(DDPStrategy):
@@ -105,6 +124,7 @@ class MPITrainStrategy(DDPStrategy):
     - With `resume=True` or a `ModelCheckpoint`, a finished or early-stopped run leaves a
       checkpoint. A longer run continues from the weights as they were before `on_train_end`.
     - Setting `trainer.should_stop` in a training hook only pauses the run.
+    - A save of a state with NaN goes to `default_root_dir/diverged`, and raises `Diverged`.
 
     What `fit(ckpt_path="last")` loads:
 
@@ -117,6 +137,8 @@ class MPITrainStrategy(DDPStrategy):
 
     Resuming:
 
+    - An automatic restart continues from the newest save of its own `fit`, whatever `resume` and
+      `ckpt_path` say. It knows that `fit` by the command line and the hyperparameters.
     - A `ModelCheckpoint` without `dirpath` keeps saving into the first start's `version_N`.
     - An iterable without indices or a state loads the finished batches again, and discards them.
     - The logger "mpitrain" reports skipped hooks and lost gradients at level INFO.
@@ -140,7 +162,7 @@ class MPITrainStrategy(DDPStrategy):
         synchronizer: A name or an object, as for `register_synchronizer`. Default: average the
             gradients in every step.
         experiment: Any JSON value that names the experiment, such as `{"fold": 2}`. A checkpoint
-            with another value is refused. Code and the contents of the data are not compared.
+            with another value is refused. Code and data files are not compared.
         resume: Whether a `fit` without a `ckpt_path` continues from `last_checkpoint`, the newest
             checkpoint of the trainer's `default_root_dir`.
         keep_divided: With `between="nodes"`, True saves host memory: each rank keeps only its share
@@ -171,15 +193,7 @@ class MPITrainStrategy(DDPStrategy):
         keep_divided: bool = False,
         **kwargs: Any,
     ) -> None:
-        if kwargs.get("start_method", "popen") != "popen":  # its parent takes an exit for a crash
-            raise UsageError(
-                f"start_method={kwargs['start_method']!r} is not supported: leave it out, and run "
-                "the program as a script"
-            )
-        if resume not in (True, False):
-            raise UsageError(f"resume={resume!r}: pass True, and the directory as default_root_dir")
-        if keep_divided not in (True, False):
-            raise UsageError(f"keep_divided={keep_divided!r}: pass True or False")
+        _check_options(kwargs.get("start_method", "popen"), resume, keep_divided)
         check_name(experiment)
         within_job(synchronizer, "Lightning")
         super().__init__(**kwargs)
@@ -201,13 +215,18 @@ class MPITrainStrategy(DDPStrategy):
         self._default_savers: list[Any] = []  # the `ModelCheckpoint`s without a `dirpath`
         self._settings: Any = None  # the `Experiment` of this `fit`
         self._newest: str | None = None  # what `last_checkpoint` has returned
+        self._choice = Choice()
+        self._before_load: list[hyperparameters.Settings] = []  # until edits are applied
+        self._searches_rate = False  # noted before a resume removes the callback that does
         self._limits: dict[str, Any] = {}  # the settings that can end this `fit`
         self._accumulation = 1  # before hooks change it
         # What the program's way of resuming implies.
         self._records_end = False  # a program that uses no checkpoints gets none
+        self._asks_for_newest = False  # it has called `last_checkpoint`
         self._checks_saves = False  # whether to check that the next start could read a save
         self._has_chosen = False  # whether Lightning has let us choose a checkpoint
         # Saving.
+        self._files: RunFiles | None = None  # on rank 0
         self._saved_at: tuple[int, int, bool] | None = None  # `_progress` at the last save
         self._trained: dict[str, torch.Tensor] = {}  # the weights before `on_train_end`
         self._method_state: dict[str, Any] | None = None  # of the save in progress
@@ -222,6 +241,15 @@ class MPITrainStrategy(DDPStrategy):
         other = "pytorch_lightning" if PACKAGE == "lightning" else "lightning"
         remedy = f"for {other}, import it from mpitrain.{other}"
         return f"<{type(self).__name__} for 'import {PACKAGE}'; {remedy}>"
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_files": None}  # it holds a lock
+
+    @property
+    def _run_files(self) -> RunFiles:
+        if self._files is None:  # a save without a `fit`
+            self._files = RunFiles(self._trainer.default_root_dir)
+        return self._files
 
     @property
     def _trainer(self) -> Trainer:
@@ -277,6 +305,9 @@ class MPITrainStrategy(DDPStrategy):
             )
         polling.active = True  # or the launcher's signals would reach Lightning's handlers
         self._add_callbacks(trainer)
+        if launch.is_measuring():
+            for saver in restart.savers(trainer):
+                saver.save_last = None  # Lightning itself would replace a link
         self._resumes = trainer.ckpt_path is not None
         self._postponed = False
         self._stop_is_final = False
@@ -293,7 +324,10 @@ class MPITrainStrategy(DDPStrategy):
         first = _BeforeCallbacks()
         last = _AfterCallbacks()
         self._hooks = [first, last]
-        trainer.callbacks = [first, *trainer.callbacks, last]
+        may_resume = self._records_end or launch.restart_counts()
+        if may_resume and restart.saves_only_best(trainer) and not trainer.fast_dev_run:
+            self._hooks.append(_SaveLatest())
+        trainer.callbacks = [first, *trainer.callbacks, *self._hooks[1:]]
 
     def _register(self) -> DDPState | FSDPState | None:
         assert self.model is not None
@@ -326,7 +360,7 @@ class MPITrainStrategy(DDPStrategy):
         root = self._trainer.default_root_dir
         path = str(self._trainer.ckpt_path)
         directory = root if path in read_history(root) else os.path.dirname(path)
-        resumes.note_load(directory, self._step, is_newest=path == self._newest)
+        resumes.note_load(directory, self._step, is_newest=self._choice.is_automatic)
 
     def on_exception(self, exception: BaseException) -> None:
         if self._monitor is not None:
@@ -343,42 +377,77 @@ class MPITrainStrategy(DDPStrategy):
         if self._hooks:
             trainer: Any = self._trainer
             trainer.callbacks = [each for each in trainer.callbacks if each not in self._hooks]
+        if self._files is not None:
+            self._files.release()
         self._loaded = {}
+        self._before_load = []
         self._trained = {}
         super().teardown()
 
     # -- resuming, in the order of the calls -----------------------------------------------------
 
-    def _choose_checkpoint(self, trainer: Any, path: Any, weights_only: bool | None) -> Any:
+    def _choose_checkpoint(
+        self, trainer: Any, module: Any, datamodule: Any, path: Any, weights_only: bool | None
+    ) -> Any:
         """Return the `ckpt_path` for a `fit` that was called with `path`. Collective.
 
-        Without `resume=True`, only "last" is resolved. Trial runs keep what they were given.
+        Trial runs keep what they were given.
         """
         self._has_chosen = True
         self._checks_saves = weights_only is not False
-        if not self.resume and path != "last":
-            return path
+        self._searches_rate = restart.searches_rate(trainer)
+        self._choice = Choice(path)
         if trainer.fast_dev_run or restart.is_tuning(trainer):
             return path
-        super().setup_environment()  # for the broadcasts: rank 0 alone searches
-        self._records_end = True
-        if self.resume:
-            return self._choose_newest(trainer, path)
-        return self._choose_last(trainer, weights_only)
-
-    def _choose_newest(self, trainer: Any, path: Any) -> Any:
-        """Return the newest checkpoint, if there is one and the program has named no other."""
-        named = path or internals.assigned_path(trainer)
-        if named and path != "last":
+        super().setup_environment()  # for the broadcast: rank 0 alone searches
+        if self.resume or path == "last":
+            self._records_end = True
+        found: Any = None
+        try:
             if self.is_global_zero:
-                _warn_if_not_newest(trainer.default_root_dir, str(named))
-            return path
-        self._newest = self.broadcast(last_checkpoint(trainer) if self.is_global_zero else None)
-        return path if self._newest is None else self._newest
+                self._begin_files(trainer, restart.identify_program(trainer, module, datamodule))
+                found = self._search(trainer, module, path, weights_only)
+        except OSError as error:
+            found = error
+        found = self.broadcast(found)
+        if isinstance(found, OSError):
+            raise found
+        self._choice = found
+        return self._choice.path if self._choice.is_automatic else path
 
-    def _choose_last(self, trainer: Any, weights_only: bool | None) -> Any:
-        found = loading.find_last(trainer, weights_only, STOPPED) if self.is_global_zero else None
-        return self.broadcast(found)
+    def _begin_files(self, trainer: Any, program: list[str]) -> None:
+        """Begin a new run, unless this is a further `fit` of a trainer that has trained."""
+        root = trainer.default_root_dir
+        if self._files is None or not trainer.global_step:
+            self._files = RunFiles(root)
+        self._files.program = program
+        if self.resume or self._asks_for_newest:
+            self._files.claim_root()
+        if os.path.isdir(root):
+            fence.remove_superseded(root)
+
+    def _search(self, trainer: Any, module: Any, path: Any, weights_only: bool | None) -> Choice:
+        """Find the checkpoint to load, and the run that this start then belongs to. For rank 0."""
+        files = self._run_files
+        search = loading.Search(trainer, module, weights_only)
+        own_save = search.own_save(files.program)
+        named = path or internals.assigned_path(trainer)
+        has_asked = self._asks_for_newest and path == self._newest
+        if has_asked or (self.resume and (path == "last" or not named)):
+            choice = Choice(
+                search.newest(run_of=own_save) or (path if path == "last" else None), True
+            )
+        elif own_save is not None:
+            choice = Choice(own_save, True)
+        else:
+            choice = Choice(named, path == "last")
+        if choice.path == "last":
+            choice = Choice(search.last(STOPPED), True)
+        files.diverged = search.diverged
+        if choice.path in (None, False, "last"):
+            return choice
+        joins_run = files.continue_from(str(choice.path), choice.is_automatic)
+        return choice._replace(is_restart=choice.path == own_save, joins_run=joins_run)
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
         allowed = torch.serialization.get_safe_globals()  # the context would remove these too
@@ -393,20 +462,15 @@ class MPITrainStrategy(DDPStrategy):
         super().load_model_state_dict({**checkpoint, "state_dict": saved}, strict)
         if trainer.state.fn == "fit":
             # A branch from an older checkpoint must not delete the best model of the first run.
-            continuing_savers = self._default_savers if self._loads_newest() else []
+            continuing_savers = self._default_savers if self._choice.joins_run else []
             restart.prepare_callbacks(trainer, checkpoint, defaults=continuing_savers)
-
-    def _loads_newest(self) -> bool:
-        """Return whether `fit` loads the newest checkpoint of its directory. Collective."""
-        trainer = self._trainer
-        newest = find_newest(trainer.default_root_dir) if self.is_global_zero else None
-        return bool(self.broadcast(newest == str(trainer.ckpt_path)))
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         entry = dict(checkpoint.get(KEY, {}))
         method_state = entry.pop("method", None)
         if self._resumes:
             self._restore_loop(entry)
+            self._before_load = hyperparameters.settings_of(restart.parts_of(self._trainer))
         super().load_optimizer_state_dict(checkpoint)
         if method_state is not None:
             self._load_method_state(method_state)
@@ -485,14 +549,33 @@ class MPITrainStrategy(DDPStrategy):
     def _batches_done(self) -> int:
         return 0 if self._position is None else self._position.batches_done()
 
+    def _apply_edits(self) -> None:
+        """Give the loaded optimizers and schedulers the settings that the user has edited.
+
+        Hooks may replace an optimizer, whose first values then prove nothing. So it takes a change
+        in what `configure_optimizers` has returned at the two starts.
+        """
+        before, self._before_load = self._before_load, []
+        edits = self._settings.find_edits(self._loaded.get("experiment")) if before else []
+        if edits and self._searches_rate:
+            rank_zero_warn(
+                f"{summarize(edits)}, but a run whose rate was searched keeps its saved settings; "
+                "assign the new ones in on_train_start"
+            )
+        elif edits:
+            apply_edits(before, self._loaded.get("settings"), True, warns=self.is_global_zero)
+            rank_zero_info(f"mpitrain: continuing with edited settings: {summarize(edits)}")
+        elif before:
+            hyperparameters.resolve(before, self._loaded.get("settings") or {}, False, False)
+        else:
+            remember_settings(restart.parts_of(self._trainer))
+
     def on_train_start(self) -> None:
         """Start the monitor, and complete a resume."""
         self._start_monitor()
         self._compare_settings(finished=False)
         if not self._trainer.should_stop:
             restart.forget_early_stop(self._trainer)
-        if self._records_end:
-            restart.warn_if_only_best_is_saved(self._trainer)
         if self._position is not None:
             self._restore_generators()
             self._restore_metrics()
@@ -503,8 +586,7 @@ class MPITrainStrategy(DDPStrategy):
         trainer = self._trainer
         restart.add_loaders(self._settings, trainer, self._accumulation)
         if self._position is not None:
-            saved = self._loaded.get("experiment")
-            restart.judge(trainer, self._settings, saved, finished=finished, newest=self._newest)
+            restart.judge(trainer, self._settings, self._loaded, finished, self._choice)
 
     def _restore_generators(self) -> None:
         generators = self._loaded.get("generators")
@@ -672,6 +754,7 @@ class MPITrainStrategy(DDPStrategy):
         self._trainer.save_checkpoint(path, weights_only=False)
         history = read_history(root) if self.is_global_zero else []
         ours = [old for old in history if old.startswith(prefix)]
+        ours = self._run_files.own_among(ours) if ours else []
         for old in ours[:-2]:  # keep a spare: an asynchronous save may still be in progress
             self.remove_checkpoint(old)
         return path
@@ -690,19 +773,64 @@ class MPITrainStrategy(DDPStrategy):
         trainer = self._trainer
         method_state = self._method_state
         self._method_state = None
+        path = str(filepath)
+        if "pytorch-lightning_version" not in checkpoint:  # a program saves data of its own
+            if self.is_global_zero:
+                fence.check(f"save {path}")
+            super().save_checkpoint(checkpoint, filepath, storage_options)
+            return
+        if launch.is_measuring() and not _is_temporary(path):
+            return
         is_resumable = "optimizer_states" in checkpoint and trainer.state.fn == "fit"
         self._saved_at = self._progress() if is_resumable else None
         if is_resumable:
             checkpoint[KEY] = self._make_entry(method_state)
             if restart.savers(trainer):
                 self._records_end = True
-        if self.is_global_zero:
-            fence.check(f"save {filepath}")
+        if found := find_nan(trainer.lightning_module, self.optimizers):
+            self._keep_diverged(found, checkpoint, os.path.basename(path), storage_options)
+        self._make_room(path)
         super().save_checkpoint(checkpoint, filepath, storage_options)
-        if "state_dict" in checkpoint:  # otherwise a program saves data of its own
-            trace.add("checkpoint", self._save_began, time.monotonic())
-        if is_resumable and self.is_global_zero:
-            self._note_save(str(filepath))
+        trace.add("checkpoint", self._save_began, time.monotonic())
+        if self.is_global_zero and not launch.is_measuring():
+            self._run_files.note_save(path, trainer.global_step)
+            if is_resumable:
+                self._note_save(path)
+
+    def _make_room(self, path: str) -> None:
+        """Move another run's file away, or refuse the save on all ranks. Collective."""
+        failure = ""
+        try:
+            if self.is_global_zero and not launch.is_measuring():
+                self._run_files.make_room(path)
+        except (SaveFailed, OSError) as error:
+            failure = described(error)
+        if failure := self.broadcast(failure):
+            self._cancel_saves_on_exception()
+            raise SaveFailed(failure)
+
+    def _keep_diverged(
+        self, found: str, checkpoint: dict[str, Any], name: str, storage_options: Any
+    ) -> NoReturn:
+        """Save a state with NaN where nothing resumes from it, and raise. Collective."""
+        folder = os.path.join(self._trainer.default_root_dir, aside.DIVERGED)
+        kept = os.path.join(folder, name)
+        try:
+            if self.is_global_zero:
+                fence.check(f"save {kept}")
+                for old in get_filesystem(folder).glob(f"{glob.escape(folder)}/*.ckpt"):
+                    get_filesystem(folder).rm(old, recursive=True)
+            super().save_checkpoint(checkpoint, kept, storage_options)
+        except Exception as error:  # the divergence is what the user must hear of
+            LOG.warning("cannot keep the diverged checkpoint: %s", error)
+            kept = ""
+        self._cancel_saves_on_exception()
+        raise diverged(found, self._trainer.global_step, self.broadcast(kept))
+
+    def _cancel_saves_on_exception(self) -> None:
+        """They would fail too, within Lightning's handler, which would then skip the teardown."""
+        for saver in restart.savers(self._trainer):
+            saver.save_on_exception = False
 
     def _make_entry(self, method_state: dict[str, Any] | None) -> dict[str, Any]:
         """Return our part of a checkpoint: what a resume needs beyond Lightning's. Collective."""
@@ -715,6 +843,8 @@ class MPITrainStrategy(DDPStrategy):
             "generators": generators,
             "accumulation": accumulation if accumulation != self._accumulation else None,
             "experiment": None if self._settings is None else self._settings.record,
+            "settings": hyperparameters.record(restart.parts_of(trainer)),
+            "max_steps": trainer.max_steps,
             "stopped_by": restart.limits_of_stop(trainer, self._limits, self._stop_is_final),
             "trained": self._trained,
         }
@@ -743,22 +873,34 @@ class MPITrainStrategy(DDPStrategy):
         if self._monitor is not None:
             step = self._trainer.global_step
             self._monitor.saved(step, time.monotonic() - self._save_began)
-            remedy = "pass resume=True to MPITrainStrategy, and no ckpt_path to fit"
+            remedy = "pass resume=True to MPITrainStrategy"
             resumes.note_save(root, step, remedy)
 
     def remove_checkpoint(self, filepath: Any) -> None:
-        if self.is_global_zero:
+        if launch.is_measuring():
+            if _is_temporary(str(filepath)):
+                super().remove_checkpoint(filepath)
+        elif self.is_global_zero:
             fence.check(f"remove {filepath}")
-        super().remove_checkpoint(filepath)
+            if self._run_files.may_remove(str(filepath)):
+                super().remove_checkpoint(filepath)
 
 
-def _warn_if_not_newest(root: str, named: str) -> None:
-    newest = find_newest(root)
-    if newest is not None and newest != named:
-        rank_zero_warn(
-            f"ckpt_path={named!r} overrides resume=True, also after a requeue: leave it "
-            f"out to continue from the newest checkpoint, {newest!r}, or pass resume=False"
+def _check_options(start_method: str, resume: Any, keep_divided: Any) -> None:
+    if start_method != "popen":  # its parent takes an exit for a crash
+        raise UsageError(
+            f"start_method={start_method!r} is not supported: leave it out, and run the program "
+            "as a script"
         )
+    if resume not in (True, False):
+        raise UsageError(f"resume={resume!r}: pass True, and the directory as default_root_dir")
+    if keep_divided not in (True, False):
+        raise UsageError(f"keep_divided={keep_divided!r}: pass True or False")
+
+
+def _is_temporary(path: str) -> bool:
+    """A `Tuner` keeps the model in a hidden file during its search, and needs it back."""
+    return os.path.basename(path).startswith(".")
 
 
 def _trigger_auto_requeue(cluster: Any) -> None:
@@ -774,6 +916,9 @@ def _trigger_auto_requeue(cluster: Any) -> None:
 
 class _BeforeCallbacks(Callback):
     """Runs before the other callbacks and the module. A strategy's own hooks run after them."""
+
+    def on_train_start(self, trainer: Any, *_: Any) -> None:
+        trainer.strategy._apply_edits()
 
     def on_validation_start(self, trainer: Any, *_: Any) -> None:
         trainer.strategy._classify_next_stop(final=True)
@@ -806,3 +951,12 @@ class _AfterCallbacks(Callback):
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         trainer.strategy._after_batch()
         trainer.strategy._expect_validation()
+
+
+class _SaveLatest(callbacks.Checkpoint):
+    """Saves after each epoch. As a `Checkpoint`, it follows early stopping and the other savers."""
+
+    def on_train_epoch_end(self, trainer: Any, *_: Any) -> None:
+        saved_at = trainer.strategy._saved_at
+        if saved_at is None or saved_at[0] != trainer.global_step:
+            trainer.strategy._save(LATEST)

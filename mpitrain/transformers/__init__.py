@@ -11,6 +11,7 @@ Saving:
   If a subclass adds the metric in its own `evaluate`, every evaluation does.
 - A finished or early-stopped model is saved in `output_dir/_final`. The file `_restart.json`
   lets the next start know whether it is an automatic restart.
+- `output_dir/_mpitrain` holds a checkpoint with NaN, and those of other runs; see `output_dir`.
 
 Resuming:
 
@@ -48,6 +49,7 @@ from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
 from mpitrain.transformers.callback import Callback
 from mpitrain.transformers.checkpoints import uses_fsdp2
+from mpitrain.transformers.output_dir import OutputDir
 from mpitrain.transformers.resume import plan_start
 
 __all__ = ["synchronize", "train"]
@@ -74,11 +76,11 @@ def train(
         compressor: A name or an object, as for `register_compression`.
         synchronizer: A name or an object, as for `register_synchronizer`.
         experiment: Any JSON value that names the experiment, such as `{"fold": 2}`. A checkpoint
-            with another value is refused. Code and the contents of the data are not compared.
-        resume_from_checkpoint: True resumes from the newest complete checkpoint in `output_dir`,
-            if there is one, or loads the result of a run that has ended. False starts at step 0.
-            So does None, except that an automatic restart continues what its own job has saved.
-            A path names a checkpoint.
+            with another value is refused. Code and data files are not compared.
+        resume_from_checkpoint: True resumes from the newest sound checkpoint in `output_dir`, if
+            there is one, or loads the result of a run that has ended. False and None start at step
+            0, and a path names a checkpoint. With any of them, an automatic restart continues what
+            its own job has saved.
         ignore_keys_for_eval: Passed to `trainer.train`.
 
     Returns:
@@ -90,8 +92,10 @@ def train(
         UsageError: If the ranks would train independently, or a method is given for a sharded
             model that is not FSDP2 with replicas.
         Damaged: If the named checkpoint is incomplete.
-        Mismatch: If the checkpoint has another `experiment`, or is of a finished run with other
-            training settings.
+        Mismatch: If the checkpoint has another `experiment`, other data or another model, or is of
+            a finished run with other training settings.
+        Diverged: If a save finds NaN in a trained parameter or in its optimizer state.
+        SaveFailed: If another job writes in `output_dir`.
         SystemExit: After a stop, with code 75 (run the job again) or 76.
 
     Example:
@@ -101,8 +105,9 @@ def train(
     _check_trainer(trainer, has_method=method != (None, None))
     check_name(experiment)
     callback = _add_callback(trainer, method)
-    start = plan_start(trainer, method, name=experiment, request=resume_from_checkpoint)
-    result = callback.run(start, ignore_keys_for_eval)
+    with OutputDir(trainer.args) as output:
+        start = plan_start(trainer, method, name=experiment, request=resume_from_checkpoint)
+        result = callback.run(start, output, ignore_keys_for_eval)
     note_result(trainer.args.output_dir, trainer.is_world_process_zero())
     _add_traffic(result, trainer, callback)
     return result

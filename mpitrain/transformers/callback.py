@@ -6,6 +6,7 @@ Trainer sends its events in this order, and `Callback` is the last to get each o
     on_step_end       asks whether to stop, and prepares what Trainer does next
       on_log          prepares what another callback has requested in this event
       on_evaluate     prepares a save that depends on the metrics
+      (the save)      is refused if it holds NaN; see `Callback._save`
       on_save         completes the checkpoint, and exits if the run is to stop
     on_epoch_end      prepares likewise, and the same three events may follow
     on_train_end      averages the weights that callbacks have written
@@ -23,6 +24,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn
 
 import torch
@@ -32,17 +34,25 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
 from transformers.trainer_utils import SaveStrategy, TrainOutput
 
 from mpitrain import trace
-from mpitrain.checkpoint.contents import rng
-from mpitrain.checkpoint.experiment import note_requeue
+from mpitrain.checkpoint.adapter_nan import diverged, find_nan
+from mpitrain.checkpoint.contents import hyperparameters, rng
+from mpitrain.checkpoint.experiment import (
+    apply_edits,
+    note_requeue,
+    optimizer_parts,
+    remember_settings,
+)
+from mpitrain.checkpoint.settings import summarize
 from mpitrain.comm.replicas import average_differing
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
-from mpitrain.runtime import steps, worker_signals
+from mpitrain.runtime import launch, steps, worker_signals
 from mpitrain.runtime.preemption import resumes
 from mpitrain.runtime.preemption.lifecycle import REQUEUE
 from mpitrain.transformers import checkpoints, internals
+from mpitrain.transformers.output_dir import OutputDir
 from mpitrain.transformers.resume import Start, export_state, restore_state, say, stream_position
 from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import reshard, shard_of
@@ -67,6 +77,7 @@ class Callback(TrainerCallback):
         self.hook: RegisteredMethod | None = None  # their state, once they are registered
         self._trainer = trainer
         self._start = Start({})
+        self._output: OutputDir | None = None  # during `run`
         self._model: torch.nn.Module | None = None  # the DDP or FSDP2 model
         self._unsaved: dict[str, Any] | None = None  # the method's state, until Trainer takes it
         self._monitor: Any = None  # a StopMonitor during training
@@ -89,7 +100,12 @@ class Callback(TrainerCallback):
         """Wrap the methods of Trainer for which no event comes at the right time."""
         worker_signals.install()
         is_available(internals.RESUMING)  # say now, and not at the next start, that it is not
-        wrappers: dict[str, Any] = {internals.LOAD_STATE: self._find_position}
+        require(internals.SAVING)
+        wrappers: dict[str, Any] = {
+            internals.LOAD_STATE: self._find_position,
+            internals.LOAD_OPTIMIZER: self._load_optimizer,
+            internals.SAVE: self._save,
+        }
         if not trainer.is_fsdp_enabled:
             wrappers |= dict.fromkeys(WEIGHT_METHODS, partial(_load_renamed, trainer))
         for name, wrapper in wrappers.items():
@@ -98,10 +114,12 @@ class Callback(TrainerCallback):
 
     # -- one call of `train` ---------------------------------------------------------------------
 
-    def run(self, start: Start, ignore_keys_for_eval: list[str] | None) -> TrainOutput:
+    def run(
+        self, start: Start, output: OutputDir, ignore_keys_for_eval: list[str] | None
+    ) -> TrainOutput:
         """Call `trainer.train`, and save the result if the run has ended. Collective."""
         trainer = self._trainer
-        self._start = start
+        self._start, self._output = start, output
         folder = None
         if start.saved is not None:
             require(internals.RESUMING)
@@ -116,13 +134,28 @@ class Callback(TrainerCallback):
         finally:
             self._forget_start()
         can_save_model = self._model is not None or trainer.args.world_size == 1
-        if can_save_model and not self._is_paused(start):
+        if can_save_model and not self._is_paused(start) and not launch.is_measuring():
             export_state(trainer, start.record | {"ended": True})
-            checkpoints.save_final(trainer, result.metrics)
+            self._save_final(output, start, result.metrics)
         return result
+
+    def _save_final(self, output: OutputDir, start: Start, metrics: dict[str, float]) -> None:
+        """Save the result. Its model may be the best one, so the optimizer's state is no matter."""
+        trainer = self._trainer
+        if found := find_nan(trainer.model):
+            save = partial(checkpoints.save_model, trainer)
+            self._keep_diverged(output, found, checkpoints.FINAL, save)
+        try:
+            output.prepare(checkpoints.FINAL, start.own)
+            checkpoints.save_final(trainer, metrics)
+        except Exception as error:  # the program may have its own way to save the trained model
+            folder = str(Path(trainer.args.output_dir, checkpoints.FINAL))
+            LOG.warning("cannot save %r, so another start may train again: %s", folder, error)
+        trainer.accelerator.wait_for_everyone()
 
     def _forget_start(self) -> None:
         self._start = Start({})
+        self._output = None
         self._generators = None
         if self._monitor is not None:  # after an error; other ranks may be elsewhere
             self._monitor.release()
@@ -165,6 +198,18 @@ class Callback(TrainerCallback):
         if not saved.stream_steps:  # the saved run's data had a length
             return position
         return stream_position(saved, trainer.args.gradient_accumulation_steps)
+
+    def _load_optimizer(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Load the optimizer and the scheduler, but keep the settings that the user has edited."""
+        trainer, start = self._trainer, self._start
+        before = hyperparameters.settings_of(_optimizer_parts(trainer))
+        load(*args, **kwargs)
+        if start.saved is None or start.finished:
+            return
+        records = start.saved.record.get("settings")
+        apply_edits(before, records, bool(start.edits), warns=trainer.is_world_process_zero())
+        if start.edits:
+            say(trainer, f"continuing with edited settings: {summarize(start.edits)}")
 
     def on_train_begin(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
         saved = self._start.saved
@@ -276,6 +321,10 @@ class Callback(TrainerCallback):
         self, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         self._prepare(args, state, control, can_save=True)
+        # With a limit of 1, Trainer ends by deleting all checkpoints but the best. Before our first
+        # save, those of another run may be among them.
+        if (self._saved_at < 0 and not control.should_save) or launch.is_measuring():
+            self._override("save_total_limit", None)
 
     def on_log(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
         if self._log_due:  # another callback may just have requested a save or an evaluation
@@ -292,7 +341,7 @@ class Callback(TrainerCallback):
             if self._metrics_due:
                 self._begin_save_if_best(args, state, kwargs["metrics"])
         elif control.should_save:
-            self._begin_save(args, state)
+            self._collect_method_state()
         self._notice_end(state, control)
 
     def on_save(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
@@ -340,11 +389,13 @@ class Callback(TrainerCallback):
 
         With `save_strategy="best"`, the metrics of the evaluation decide whether Trainer saves.
         """
+        if launch.is_measuring() and not self._exits_on_save:
+            control.should_save = False  # or other callbacks would look for the checkpoint
         if control.should_evaluate and args.save_strategy == "best":
             datasets = self._trainer.eval_dataset
             self._metrics_due = len(datasets) if isinstance(datasets, dict) else 1
         elif control.should_save:
-            self._begin_save(args, state)
+            self._collect_method_state()
         self._notice_end(state, control)
         if control.should_evaluate:
             self._begin_evaluation()
@@ -385,17 +436,51 @@ class Callback(TrainerCallback):
             return
         self._metrics_due = 0
         if _is_best(args, state, value):
-            self._begin_save(args, state)
-
-    def _begin_save(self, args: Any, state: TrainerState) -> None:
-        if args.should_save:
-            checkpoints.begin_save(args.output_dir, state.global_step)
-        self._collect_method_state()
+            self._collect_method_state()
 
     def _collect_method_state(self) -> None:
         if self.hook is not None:
             self._unsaved = None  # frees an earlier copy
             self._unsaved = self.hook._state_for_writers()
+
+    def _save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Let Trainer save and rotate, once the state is known to be sound. Collective."""
+        trainer = self._trainer
+        if launch.is_measuring():
+            self._unsaved = None
+            return
+        # A call by the program itself may come on one rank only.
+        if self._output is None or not trainer.control.should_save:
+            save(*args, **kwargs)
+            return
+        step = trainer.state.global_step
+        name = f"checkpoint-{step}"
+
+        def save_in(folder: Path) -> None:
+            self._override("output_dir", str(folder.parent))
+            self._override("push_to_hub", False)
+            save(*args, **kwargs)
+
+        if found := find_nan(trainer.model, [trainer.optimizer]):
+            self._keep_diverged(self._output, found, name, save_in)
+        self._output.prepare(name, self._start.own, step)
+        settings = hyperparameters.record(_optimizer_parts(trainer))
+        self._start.record.update(checked=step, settings=settings)
+        save(*args, **kwargs)
+
+    def _keep_diverged(
+        self, output: OutputDir, found: str, name: str, save: Callable[[Path], None]
+    ) -> NoReturn:
+        """Save a state with NaN where nothing resumes from it, and raise. Collective."""
+        kept = ""
+        try:
+            folder = output.clear_diverged() / name
+            save(folder)
+            kept = str(folder)
+        except Exception as error:  # the divergence is what the user must hear of
+            LOG.warning("cannot keep the diverged checkpoint: %s", error)
+        self._trainer.accelerator.wait_for_everyone()  # an exit would end the rank that writes
+        raise diverged(found, self._trainer.state.global_step, kept)
 
     def _add_method_state(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
         """Save the collected state with the optimizer's. A hook of `optimizer.state_dict()`."""
@@ -420,14 +505,14 @@ class Callback(TrainerCallback):
         self._unsaved = None
         self._saved_at = step
         self._trainer.accelerator.wait_for_everyone()  # for rank 0's files
-        if args.should_save:
+        if args.should_save and not launch.is_measuring():
             checkpoints.saving_marker(args.output_dir, step).unlink(missing_ok=True)
 
     def _note_save(self, args: Any, step: int) -> None:
         """Record the save, for the margin before the time limit and the checks of progress."""
         self._monitor.saved(step, time.monotonic() - self._save_began)
-        if self._trainer.is_world_process_zero():
-            remedy = "leave out resume_from_checkpoint"
+        if self._trainer.is_world_process_zero() and not launch.is_measuring():
+            remedy = "start the same command again, with the same settings"
             resumes.note_save(args.output_dir, step, remedy)
 
     def _exit(self, step: int) -> NoReturn:
@@ -459,6 +544,7 @@ class _FirstCallback(TrainerCallback):
         self._last = last
 
     def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
+        remember_settings(_optimizer_parts(self._trainer))  # before a callback changes them
         # restore_callback_states_from_checkpoint appends new callbacks.
         self._trainer.callback_handler.callbacks.sort(key=lambda each: each is self._last)
 
@@ -478,6 +564,10 @@ class _FirstCallback(TrainerCallback):
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
         self._last.end_evaluation(keep_weights=_loads_best(self._trainer))
+
+
+def _optimizer_parts(trainer: Trainer) -> dict[str, Any]:
+    return optimizer_parts([trainer.optimizer], [trainer.lr_scheduler])
 
 
 def _load_renamed(trainer: Trainer, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

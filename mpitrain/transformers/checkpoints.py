@@ -12,6 +12,9 @@ Trainer itself writes our state into every checkpoint, under the key "mpitrain":
     epoch_ended whether the next step begins an epoch; older releases lack it
     restarts    the job's `launch.restart_counts`; older releases lack it, and `call`
     call        how many runs the process had finished in this directory
+    settings    the `hyperparameters.record` of the optimizer and scheduler; 0.5.0 lacks it
+    checked     the step at which the state held no NaN. Plain Trainer copies a record into its
+                later checkpoints, so a flag would not do. Without it, a resume reads the tensors
 
 With FSDP2 the method's state is sharded. All ranks write it to the checkpoint's folder `mpitrain`,
 in the format of `Checkpoints`, while Trainer saves the optimizer.
@@ -24,9 +27,11 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
 import re
 import shutil
 import sys
+import warnings
 import zipfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -34,14 +39,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed.checkpoint as dcp
 from accelerate.utils import save_fsdp_model
 from safetensors import SafetensorError, safe_open
 from transformers import Trainer
 
+from mpitrain.checkpoint.adapter_nan import OPTIMIZER_STATE, find_saved_nan, holds_nan
 from mpitrain.checkpoint.agree import on_root
 from mpitrain.checkpoint.checkpoints import Checkpoints
 from mpitrain.checkpoint.contents import rng
-from mpitrain.checkpoint.storage import fence
 from mpitrain.comm.process_group import comm_of
 from mpitrain.errors import SaveFailed
 from mpitrain.utils import filesystem
@@ -86,7 +92,7 @@ def read(folder: Path) -> Saved:
 def find_all(output_dir: Path, quiet: bool = False) -> list[Saved]:
     """Return the checkpoints whose state can be read, the one written last first."""
     found = []
-    for folder in _folders(output_dir):
+    for folder in list_folders(output_dir):
         try:
             found.append(read(folder))
         except (FileNotFoundError, ValueError):
@@ -95,7 +101,7 @@ def find_all(output_dir: Path, quiet: bool = False) -> list[Saved]:
     return sorted(found, reverse=True)
 
 
-def _folders(output_dir: Path) -> Iterator[Path]:
+def list_folders(output_dir: Path) -> Iterator[Path]:
     if not output_dir.exists():
         return
     for folder in output_dir.iterdir():
@@ -103,13 +109,15 @@ def _folders(output_dir: Path) -> Iterator[Path]:
             yield folder
 
 
-def newest_complete(found: list[Saved]) -> Saved | None:
-    """Return the first complete checkpoint, and warn about those before it."""
+def newest_sound(found: list[Saved], model: torch.nn.Module) -> Saved | None:
+    """Return the first complete checkpoint without NaN, and warn about those before it."""
     unfinished = None
     for saved in found:
         folder = saved.folder
         if defect := find_defect(folder):
             _log_skipped(folder, defect)
+        elif has_diverged(saved, model):
+            continue
         elif saving_marker(folder.parent, saved.step).exists():
             LOG.warning("%r may lack a rank's random state: its save did not finish", str(folder))
             if unfinished is None:
@@ -117,6 +125,50 @@ def newest_complete(found: list[Saved]) -> Saved | None:
         else:
             return saved
     return unfinished  # better than step 0: Trainer may have deleted the older ones
+
+
+def has_diverged(saved: Saved, model: torch.nn.Module) -> bool:
+    """Return whether a complete checkpoint holds NaN, and warn if so."""
+    if saved.record.get("checked") == saved.step:
+        return False
+    found = _find_nan(saved.folder, model)
+    if found:
+        LOG.warning("skipping the diverged checkpoint %r: %s holds NaN", str(saved.folder), found)
+    return bool(found)
+
+
+def _find_nan(folder: Path, model: torch.nn.Module) -> str:
+    for path in [*folder.glob("model*.safetensors"), *folder.glob("pytorch_model*")]:
+        weights = _read_tensors(path)
+        if path.is_dir():
+            weights = ((name.removeprefix("model."), tensor) for name, tensor in weights)
+        if found := find_saved_nan(weights, model):
+            return found
+    for path in folder.glob("adapter_model.*"):  # PEFT saves what is trained, under other names
+        if any(holds_nan(tensor) for _, tensor in _read_tensors(path)):
+            return "the adapter"
+    for path in folder.glob("optimizer*"):
+        if any(holds_nan(value) for name, value in _read_tensors(path) if name != KEY):
+            return OPTIMIZER_STATE
+    return ""
+
+
+def _read_tensors(path: Path) -> Iterator[tuple[str, Any]]:
+    """Yield the entries of a file, or of FSDP's sharded folder, one at a time."""
+    if (path / ".metadata").is_file():
+        for name, entry in dcp.FileSystemReader(path).read_metadata().state_dict_metadata.items():
+            if isinstance(entry, dcp.TensorStorageMetadata):
+                state = {name: torch.empty(entry.size, dtype=entry.properties.dtype)}
+                with warnings.catch_warnings():
+                    warnings.simplefilter("ignore")  # that one process loads alone
+                    dcp.load(state, checkpoint_id=path, no_dist=True)
+                yield name, state[name]
+    elif path.suffix == ".safetensors":
+        with safe_open(path, "pt") as file:
+            yield from ((name, file.get_tensor(name)) for name in file.keys())  # noqa: SIM118
+    elif path.suffix in (".pt", ".bin"):
+        with suppress(pickle.UnpicklingError):  # Trainer's own load says what is wrong
+            yield from torch.load(path, map_location="cpu", weights_only=True, mmap=True).items()
 
 
 def _log_skipped(folder: Path, defect: str) -> None:
@@ -136,8 +188,7 @@ def order_for_rotation(found: list[Saved]) -> None:
 
 
 def begin_save(output_dir: str, step: int) -> None:
-    fence.check(f"save checkpoint-{step}")
-    # An older run's file would make this folder look complete while it is overwritten.
+    # An earlier save's file would make this folder look complete while it is overwritten.
     Path(output_dir, f"checkpoint-{step}", TRAINER_STATE).unlink(missing_ok=True)
     shutil.rmtree(Path(output_dir, f"checkpoint-{step}", KEY), ignore_errors=True)
     Path(output_dir).mkdir(parents=True, exist_ok=True)
@@ -148,31 +199,32 @@ def uses_fsdp2(trainer: Trainer) -> bool:
     return getattr(trainer.accelerator, "is_fsdp2", False)  # Accelerate 1.3 lacks it
 
 
-def save_final(trainer: Trainer, metrics: dict[str, float]) -> None:
-    """Save the result of a run that has ended. Collective."""
-    folder = Path(trainer.args.output_dir, FINAL)
+def save_model(trainer: Trainer, folder: Path) -> None:
+    """Replace `folder` by one with the model. Collective."""
 
     def clear() -> None:
         if trainer.args.should_save:
-            fence.check(f"save {FINAL}")
             (folder / TRAINER_STATE).unlink(missing_ok=True)
             shutil.rmtree(folder, ignore_errors=True)
 
-    try:
-        if uses_fsdp2(trainer):  # Trainer cannot resume from what its save_model writes
-            on_root(comm_of(), clear, SaveFailed)
-            plugin = trainer.accelerator.state.fsdp_plugin
-            save_fsdp_model(plugin, trainer.accelerator, trainer.model, folder, adapter_only=True)
-        else:
-            clear()
-            trainer.save_model(str(folder), _internal_call=True)  # or it would push to the Hub
-        if trainer.args.should_save:
-            after = _position(find_all(folder.parent, quiet=True))
-            trainer.state.stateful_callbacks[KEY].update(after=after, metrics=dict(metrics))
-            trainer.state.save_to_json(str(folder / TRAINER_STATE))
-    except Exception as error:  # the program may have its own way to save the trained model
-        LOG.warning("cannot save %r, so another start may train again: %s", str(folder), error)
-    trainer.accelerator.wait_for_everyone()
+    if uses_fsdp2(trainer):  # Trainer cannot resume from what its save_model writes
+        on_root(comm_of(), clear, SaveFailed)
+        plugin = trainer.accelerator.state.fsdp_plugin
+        save_fsdp_model(plugin, trainer.accelerator, trainer.model, folder, adapter_only=True)
+    else:
+        clear()
+        trainer.save_model(str(folder), _internal_call=True)  # or it would push to the Hub
+
+
+def save_final(trainer: Trainer, metrics: dict[str, float]) -> None:
+    """Save the result of a run that has ended, which holds no NaN. Collective."""
+    folder, state = Path(trainer.args.output_dir, FINAL), trainer.state
+    save_model(trainer, folder)
+    if trainer.args.should_save:
+        after = _position(find_all(folder.parent, quiet=True))
+        record = state.stateful_callbacks[KEY]
+        record.update(after=after, metrics=dict(metrics), checked=state.global_step)
+        state.save_to_json(str(folder / TRAINER_STATE))
 
 
 def read_final(output_dir: Path, found: list[Saved]) -> Saved | None:

@@ -5,7 +5,8 @@ Trainer loads a checkpoint within its own `train`, so a resume has these parts, 
     plan_start             before `trainer.train`; `_plan` chooses the checkpoint and compares the
                            settings, which `run_settings` lists
     (Trainer)              loads the weights, its state and the optimizer, and computes its position
-                           in the data; for a stream, the callback substitutes `stream_position`
+                           in the data; for a stream, the callback substitutes `stream_position`,
+                           and it applies edited settings to the loaded optimizer
     Callback._resume       in `on_train_begin`; calls `restore_state`, loads the method's state, and
                            leaves `trainer.train` if the run has ended
     (Trainer)              skips the batches that are done, and loads the random generators
@@ -17,26 +18,23 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 from transformers import Trainer, TrainerState, TrainingArguments
 from transformers.trainer_callback import ExportableState
 
 from mpitrain.checkpoint import settings
-from mpitrain.checkpoint.experiment import (
-    Change,
-    Experiment,
-    Policy,
-    Refused,
-    count_results,
-    is_restart,
-)
+from mpitrain.checkpoint.experiment import Experiment, count_results, is_restart
+from mpitrain.checkpoint.storage import aside
 from mpitrain.errors import CheckpointError, Damaged, Mismatch
 from mpitrain.runtime import launch
 from mpitrain.transformers import checkpoints
 from mpitrain.transformers.checkpoints import KEY, Saved
+from mpitrain.transformers.output_dir import FOLDER
 from mpitrain.transformers.run_settings import describe_settings
 from mpitrain.utils.log import get_logger, note
 
@@ -50,12 +48,15 @@ class Start(NamedTuple):
     saved: Saved | None = None  # what it loads
     finished: bool = False  # whether the run had ended at `saved`
     is_newest: bool = True  # False if the program has named `saved`
+    edits: Sequence[str] = ()  # how the optimizer's and scheduler's settings differ from `saved`
+    own: Sequence[str] = ()  # the folders in `output_dir` that it may overwrite and rotate
 
 
 class _RequestedRun(NamedTuple):
     """What the program asks for in this call of `train`."""
 
     args: TrainingArguments
+    model: torch.nn.Module
     experiment: Experiment
     record: dict[str, Any]
     resume_from: bool | str | Path | None  # the argument `resume_from_checkpoint`
@@ -64,17 +65,13 @@ class _RequestedRun(NamedTuple):
     def output_dir(self) -> Path:
         return Path(self.args.output_dir)
 
-    @property
-    def is_automatic(self) -> bool:
-        """Whether the program leaves the choice of the checkpoint to us."""
-        return self.resume_from is True or self.resume_from is None
-
 
 class _ChosenCheckpoint(NamedTuple):
     """What a start loads, if the settings allow it."""
 
     saved: Saved
     is_replaceable: bool = False  # with other settings, train again instead of refusing them
+    is_automatic: bool = True  # False if the program has named it
 
 
 def say(trainer: Trainer, text: str) -> None:
@@ -102,50 +99,91 @@ def plan_start(
 def _plan(trainer: Trainer, method: Any, name: Any, request: bool | str | Path | None) -> Start:
     """Describe this run, find its checkpoint, and compare the two."""
     experiment = describe_settings(trainer, method, name)
-    run = _RequestedRun(trainer.args, experiment, _new_record(trainer, experiment), request)
+    record = _new_record(trainer, experiment)
+    run = _RequestedRun(trainer.args, trainer.model, experiment, record, request)
     found = checkpoints.find_all(run.output_dir, quiet=request is not True)
     _append_start(run, found)
 
+    _check_not_displaced(run, found)
     chosen = _choose_checkpoint(run, found)
     if chosen is None:
-        return Start(run.record)
-    finished = _has_ended(chosen.saved, run)
+        return Start(record)
+    finished = _has_ended(chosen.saved, run, chosen.is_automatic)
     if not _accept_settings(run, chosen, finished):
-        return Start(run.record)
-    return Start(run.record, saved=chosen.saved, finished=finished, is_newest=run.is_automatic)
+        return Start(record)
+    edits = [] if finished else experiment.find_edits(chosen.saved.record.get("experiment"))
+    own = _own_folders(run, chosen, found)
+    return Start(record, chosen.saved, finished, chosen.is_automatic, edits, own)
+
+
+def _own_folders(run: _RequestedRun, chosen: _ChosenCheckpoint, found: list[Saved]) -> list[str]:
+    """Return the folders of the run that this start continues, up to the loaded checkpoint.
+
+    Those that were written after it have diverged, or the program goes back behind them. Those of
+    a higher step that were written before it are another run's.
+    """
+    saved = chosen.saved
+    if saved.folder.resolve().parent != run.output_dir.resolve():
+        return [saved.best]  # it may have loaded a copy, whose best model is here
+    own = [each.folder.name for each in found if each.step <= saved.step and each <= saved]
+    if chosen.is_automatic:  # it has passed over the saves that a crash has interrupted
+        for folder in checkpoints.list_folders(run.output_dir):
+            step = int(folder.name.removeprefix("checkpoint-"))
+            is_interrupted = checkpoints.saving_marker(run.output_dir, step).exists()
+            if is_interrupted or (step > saved.step and checkpoints.find_defect(folder)):
+                own.append(folder.name)
+    final = checkpoints.read_final(run.output_dir, found)
+    if final is not None and found and found[0].folder.name in own:
+        own.append(checkpoints.FINAL)
+    return [*own, saved.folder.name, saved.best]
 
 
 def _append_start(run: _RequestedRun, found: list[Saved]) -> None:
     """Make this start's checkpoints sort after those in `found`, for us and for Trainer."""
     run.record["start"] = found[0].start + 1 if found else 1
-    if run.args.save_total_limit:
+    if run.args.save_total_limit and not launch.is_measuring():
         checkpoints.order_for_rotation(found)
 
 
 # -- choosing the checkpoint ---------------------------------------------------------------------
 
 
+def _check_not_displaced(run: _RequestedRun, found: list[Saved]) -> None:
+    """Raise Mismatch if this restarts a job whose checkpoints another job has moved aside."""
+    counts = run.record["restarts"]
+    if not any(counts.values()) or not found:
+        return
+    if counts.keys() & found[0].record.get("restarts", {}).keys():  # the newest is this job's
+        return
+    for folder in (run.output_dir / FOLDER).glob(f"{aside.OTHER_RUN}-*"):
+        if any(_is_of_this_call(saved, run) for saved in checkpoints.find_all(folder, quiet=True)):
+            raise Mismatch(
+                f"another job has begun a new run in {str(run.output_dir)!r}, and has moved this "
+                f"job's checkpoints to {str(folder)!r}; give each job its own output_dir"
+            )
+
+
 def _choose_checkpoint(run: _RequestedRun, found: list[Saved]) -> _ChosenCheckpoint | None:
     """Return what `resume_from_checkpoint` stands for, or None to start at step 0."""
-    if run.resume_from is True or run.resume_from is None:
-        return _choose_newest(run, found)
-    if not run.resume_from:
-        return None
+    chosen = _choose_newest(run, found)
+    if chosen is not None or run.resume_from is True or not run.resume_from:
+        return chosen
     folder = Path(run.resume_from)
     if defect := checkpoints.find_defect(folder):
         raise Damaged(f"cannot resume from {str(run.resume_from)!r}: {defect}; name another one")
-    return _ChosenCheckpoint(checkpoints.read(folder))
+    return _ChosenCheckpoint(checkpoints.read(folder), is_automatic=False)
 
 
 def _choose_newest(run: _RequestedRun, found: list[Saved]) -> _ChosenCheckpoint | None:
-    """Return the result in `_final` if it ends this run, or else the newest complete checkpoint."""
+    """Return the result in `_final` if it ends this run, or else the newest sound checkpoint."""
     final = checkpoints.read_final(run.output_dir, found)
-    if run.resume_from is None:  # a new run, which only its own automatic restarts continue
+    if run.resume_from is not True:  # only an automatic restart continues, from its own saves
         found = [saved for saved in found if _is_of_this_call(saved, run)]
         if final is not None and not _is_of_this_call(final, run):
             final = None
-    newest = checkpoints.newest_complete(found)
-    if final is not None and _has_ended(final, run):
+    newest = checkpoints.newest_sound(found, run.model)
+    is_result = final is not None and _has_ended(final, run)
+    if final is not None and is_result and not checkpoints.has_diverged(final, run.model):
         return _choose_result(run, final, newest)
     if newest is None:
         return None
@@ -186,7 +224,7 @@ def _is_of_this_call(saved: Saved, run: _RequestedRun) -> bool:
 # -- comparing it with this run ------------------------------------------------------------------
 
 
-def _has_ended(saved: Saved, run: _RequestedRun) -> bool:
+def _has_ended(saved: Saved, run: _RequestedRun, is_automatic: bool = True) -> bool:
     """Return whether `saved` is long enough, or has ended early under the same conditions.
 
     The conditions are the length and the callbacks that may have stopped the run. A program that
@@ -195,7 +233,7 @@ def _has_ended(saved: Saved, run: _RequestedRun) -> bool:
     max_steps, max_epochs = run.record["length"]  # one of them is 0
     if 0 < max_steps <= saved.step or 0 < max_epochs <= saved.epoch:
         return True
-    if not run.is_automatic or not saved.record.get("ended"):
+    if not is_automatic or not saved.record.get("ended"):
         return False
     if saved.record["length"] != run.record["length"]:
         return False
@@ -209,7 +247,7 @@ def _may_be_among(old: Any, candidates: list[Any]) -> bool:
 
 
 def _accept_settings(run: _RequestedRun, chosen: _ChosenCheckpoint, finished: bool) -> bool:
-    """Compare the settings, warn of harmful changes, and return whether to load the checkpoint.
+    """Compare the settings, and return whether to load the checkpoint.
 
     Raises Mismatch if it is of another experiment, unless that may be replaced.
     """
@@ -219,20 +257,20 @@ def _accept_settings(run: _RequestedRun, chosen: _ChosenCheckpoint, finished: bo
             path=chosen.saved.folder,
             directory=run.output_dir,
             finished=finished,
-            automatic=run.is_automatic,
+            automatic=chosen.is_automatic,
             remedy="use another output_dir or resume_from_checkpoint=False",
+            restarted=_is_of_this_call(chosen.saved, run),
             excess=_excess_length(chosen.saved, run),
-            replaceable=chosen.is_replaceable,
         )
     except Mismatch:
         if not chosen.is_replaceable:
             raise
-        LOG.info("replacing the run in %s, which has no checkpoint", run.output_dir)
+        LOG.info("training again in %s, whose run has no checkpoint", run.output_dir)
         return False
     return True
 
 
-def _excess_length(saved: Saved, run: _RequestedRun) -> list[Change]:
+def _excess_length(saved: Saved, run: _RequestedRun) -> list[str]:
     """Return how the saved run is longer than what this start would train."""
     max_steps, max_epochs = run.record["length"]
     texts = []
@@ -242,7 +280,7 @@ def _excess_length(saved: Saved, run: _RequestedRun) -> list[Change]:
         _, saved_max_epochs = saved.record["length"]  # the last step may go beyond this limit
         if 0 < max_epochs < min(saved.epoch, saved_max_epochs):
             texts.append(f"it has {saved.epoch:g} epochs, over num_train_epochs={max_epochs}")
-    return [Change(text, Policy(refused=Refused.ALWAYS)) for text in texts]
+    return texts
 
 
 # -- the record of this run ----------------------------------------------------------------------

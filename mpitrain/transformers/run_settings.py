@@ -6,18 +6,17 @@ run has either ended or not, so there are two independent questions.
 `refused`: the run has ended, and this start would return its model. Is the change an error?
 
     ALWAYS      yes: the setting defines the training
-    IN_SWEEP    if the command line has new values, or this process has finished that run
-    IF_NAMED    if the program passes `experiment=`
+    IF_FLOAT    if the value is a float, such as the weight of a loss
     NEVER       no, at most a warning; the default
 
 `on_resume`: training continues. Does the change take effect?
 
     APPLIES     yes; the default
-    OVERRIDDEN  no, the checkpoint's value does, which deserves a warning
-    MIXES       the saved weights or position belong to the old value, which deserves one too
+    REAPPLIED   yes, after the load has overridden it
+    MIXES       no, it is an error: the saved weights or position belong to the old value
 
 `scales=True` marks a value that users adapt to the number of ranks. It is not refused if that
-number has changed as well.
+number has changed as well. `private=True` marks one whose text may be a secret.
 
 To compare another field of `TrainingArguments`, add it to the list below that has its answers.
 """
@@ -42,9 +41,7 @@ from mpitrain.utils.dtensors import is_dtensor
 # Refused ALWAYS; a change APPLIES.
 TRAINING_ARGUMENTS = [
     "optim",
-    "optim_args",
     "lr_scheduler_type",
-    "lr_scheduler_kwargs",
     "max_grad_norm",
     "label_smoothing_factor",
     "neftune_noise_alpha",
@@ -54,7 +51,9 @@ TRAINING_ARGUMENTS = [
     "metric_for_best_model",
     "greater_is_better",
 ]
-# Refused IN_SWEEP; a change is OVERRIDDEN.
+# The same, and they hold free text.
+FREE_ARGUMENTS = ["optim_args", "lr_scheduler_kwargs", "optim_target_modules"]
+# Refused ALWAYS; a change is REAPPLIED.
 OPTIMIZER_ARGUMENTS = ["weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon"]
 # Refused ALWAYS; a change MIXES.
 DATA_ARGUMENTS = ["seed", "data_seed", "train_sampling_strategy", "dataloader_drop_last"]
@@ -69,12 +68,13 @@ def describe_settings(trainer: Trainer, method: tuple[Any, Any], name: Any) -> E
     """Return the settings of this start. `name` is the program's `experiment`. Local."""
     args = trainer.args
     experiment = Experiment(name, trainer.model, args.world_size)
-    experiment.add(_custom_arguments(args) | _read_arguments(args, OTHER_ARGUMENTS))
+    experiment.add(_read_arguments(args, OTHER_ARGUMENTS))
+    _add_custom_arguments(experiment, args)
     _add_training(experiment, trainer, method)
     _add_optimizer(experiment, trainer)
     _add_data(experiment, trainer)
-    for key in ("config", "peft_config"):
-        _add_configuration(experiment, key, getattr(trainer.model, key, None), is_argument=False)
+    _add_configuration(experiment, "config", getattr(trainer.model, "config", None), False)
+    _add_adapters(experiment, getattr(trainer.model, "peft_config", None))
     return experiment
 
 
@@ -82,15 +82,24 @@ def _read_arguments(args: TrainingArguments, keys: Iterable[str]) -> dict[str, A
     return {key: getattr(args, key, None) for key in keys}
 
 
-def _custom_arguments(args: TrainingArguments) -> dict[str, Any]:
-    """Return the fields that a subclass declares, and the scalars that the program has assigned."""
+def _add_custom_arguments(experiment: Experiment, args: TrainingArguments) -> None:
+    """Add the fields that a subclass declares, and the scalars that the program has assigned."""
     builtin = {*TrainingArguments.__dataclass_fields__, GPU_COUNT, "mixed_precision"}
-    custom = {}
     for key, value in vars(args).items():
-        is_setting = key in args.__dataclass_fields__ or type(value) in (int, float, str, bool)
-        if is_setting and key not in builtin:
-            custom[key] = value
-    return custom
+        if key in builtin:
+            continue
+        if key in args.__dataclass_fields__:
+            experiment.add({key: value}, refused=Refused.IF_FLOAT, scales=True, private=True)
+        elif type(value) in (int, float, str, bool):
+            experiment.add({key: value}, private=True)
+
+
+def _add_adapters(experiment: Experiment, configs: Any) -> None:
+    """Add the configurations of PEFT. LoRA's scale is a float that is given as an integer."""
+    experiment.add({"peft_config": configs}, refused=Refused.IF_FLOAT, private=True)
+    if type(configs) is dict:
+        scales = [settings.attribute(config, "lora_alpha") for config in configs.values()]
+        experiment.add({"lora_alpha": scales}, refused=Refused.ALWAYS)
 
 
 def _add_training(experiment: Experiment, trainer: Trainer, method: tuple[Any, Any]) -> None:
@@ -100,7 +109,7 @@ def _add_training(experiment: Experiment, trainer: Trainer, method: tuple[Any, A
     values["the number of parameters"] = _count_parameters(trainer)
     experiment.add(values, refused=Refused.ALWAYS)
     experiment.add({"warmup_steps": args.warmup_steps}, refused=Refused.ALWAYS, scales=True)
-    experiment.add({"optim_target_modules": args.optim_target_modules}, refused=Refused.IF_NAMED)
+    experiment.add(_read_arguments(args, FREE_ARGUMENTS), refused=Refused.ALWAYS, private=True)
 
 
 def _count_parameters(trainer: Trainer) -> int:
@@ -117,29 +126,30 @@ def _add_optimizer(experiment: Experiment, trainer: Trainer) -> None:
     args = trainer.args
     experiment.add(
         {key: getattr(args, key) for key in OPTIMIZER_ARGUMENTS},
-        refused=Refused.IN_SWEEP,
-        on_resume=OnResume.OVERRIDDEN,
+        refused=Refused.ALWAYS,
+        on_resume=OnResume.REAPPLIED,
     )
     experiment.add(
         {"learning_rate": args.learning_rate},
-        refused=Refused.IN_SWEEP,
-        on_resume=OnResume.OVERRIDDEN,
+        refused=Refused.ALWAYS,
+        on_resume=OnResume.REAPPLIED,
         scales=True,
     )
     has_unused_optimizer = trainer.optimizer is not None and not trainer.state.global_step
     if has_unused_optimizer:
         schedulers = [] if trainer.lr_scheduler is None else [trainer.lr_scheduler]
         experiment.add_optimizers([trainer.optimizer])
-        experiment.add_schedulers(schedulers, Refused.IF_NAMED)
+        experiment.add_schedulers(schedulers)
     elif trainer.optimizer_cls_and_kwargs:
         optimizer_class, options = trainer.optimizer_cls_and_kwargs
         keys = options.keys() - settings.NOT_OPTIONS - {"model", "optimizer_dict"}
-        experiment.add({"optimizers": [optimizer_class]}, refused=Refused.IF_NAMED)
+        experiment.add({"optimizers": [optimizer_class]}, refused=Refused.ALWAYS)
         experiment.add(
             {f"optimizer.{key}": options[key] for key in keys},
-            refused=Refused.IF_NAMED,
-            on_resume=OnResume.OVERRIDDEN,
+            refused=Refused.ALWAYS,
+            on_resume=OnResume.REAPPLIED,
             scales=True,
+            private=True,
         )
 
 
@@ -151,7 +161,7 @@ def _add_data(experiment: Experiment, trainer: Trainer) -> None:
     )
     experiment.add(
         {"split_batches": trainer.accelerator.split_batches},
-        refused=Refused.IF_NAMED,
+        refused=Refused.ALWAYS,
         on_resume=OnResume.MIXES,
     )
     batch_size = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
@@ -172,15 +182,14 @@ def _add_configuration(experiment: Experiment, name: str, value: Any, is_argumen
     The arguments of a configuration's class define the training; `is_argument` says whether
     `value` is one.
     """
-    is_top_level = name.count(".") == 1
     if issubclass(type(value), PretrainedConfig):
         _add_configuration_values(experiment, name, value)
     elif not is_argument:
-        experiment.add({name: value})
-    elif isinstance(value, float) and is_top_level:  # such as a dropout rate
-        experiment.add({name: value}, refused=Refused.ALWAYS)
+        experiment.add({name: value}, private=True)
+    elif isinstance(value, float):  # such as a dropout rate
+        experiment.add({name: value}, refused=Refused.ALWAYS, private=True)
     else:
-        experiment.add({name: value}, refused=Refused.IF_NAMED, on_resume=OnResume.MIXES)
+        experiment.add({name: value}, Refused.ALWAYS, OnResume.MIXES, private=True)
 
 
 def _add_configuration_values(experiment: Experiment, name: str, config: PretrainedConfig) -> None:

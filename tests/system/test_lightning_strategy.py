@@ -13,7 +13,7 @@ other_batch_size evaluation finished whole_epochs partial_epochs unusual_positio
 derived_weights replaced_optimizer devices pauses fabric requeued stateful_loader experiments
 same_samples resume_option named_checkpoint last last_in_shared_root unreadable rate_finder
 seeds_of_test_workers wrappers_and_export other_internals pytorch_lightning_package
-save_now repeated_restart restart_with_shared_checkpoint_folder"""
+save_now restarts restart_with_shared_checkpoint_folder diverged other_runs rollback"""
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 
@@ -22,7 +22,7 @@ def on(backend, names):
 
 
 CASES = on("gloo", "plain methods") + on("mpitrain", NAMES)
-CASES += on("mpitrain", "released released_record generated_programs")
+CASES += on("mpitrain", "released released_record released_diverged generated_programs")
 
 
 def start(command, environ, out, cases):

@@ -12,9 +12,16 @@ import numpy
 import pytest
 import torch
 from torch.optim.lr_scheduler import MultiStepLR, SequentialLR, StepLR
-from torch.utils.data import ConcatDataset, Subset, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import (
+    ConcatDataset,
+    Subset,
+    SubsetRandomSampler,
+    TensorDataset,
+    WeightedRandomSampler,
+)
 
 import mpitrain as mt
+from mpitrain.checkpoint.adapter_nan import find_nan
 from mpitrain.checkpoint.experiment import (
     Experiment,
     OnResume,
@@ -27,12 +34,12 @@ from mpitrain.checkpoint.experiment import (
 from mpitrain.errors import Mismatch, ResultWarning, UsageError
 
 TRAINING, OTHER = (Refused.ALWAYS,), ()
-RATE, DATA = (Refused.IN_SWEEP, OnResume.OVERRIDDEN), (Refused.ALWAYS, OnResume.MIXES)
+RATE, DATA = (Refused.ALWAYS, OnResume.REAPPLIED), (Refused.ALWAYS, OnResume.MIXES)
 
 
-def describe(value=None, kind=TRAINING, name=None, ranks=2, data=None):
+def describe(value=None, kind=TRAINING, name=None, ranks=2, data=None, **policy):
     experiment = Experiment(name, torch.nn.Linear(1, 1), ranks)
-    experiment.add({"x": value}, *kind)
+    experiment.add({"x": value}, *kind, **policy)
     experiment.add_data("data", 8, [data])
     return experiment
 
@@ -59,14 +66,15 @@ def outcome(old, new, **options):
 @pytest.mark.parametrize(
     "kind, expected",
     [
-        (OTHER, ["warned", "", ""]),
-        (TRAINING, ["refused", "", ""]),
-        (DATA, ["refused", "warned", ""]),
-        (RATE, ["alarmed", "warned", "warned"]),
+        (OTHER, ["warned", "", "", "", ""]),
+        (TRAINING, ["refused", "", "", "warned", ""]),
+        (DATA, ["refused", "refused", "", "warned", "warned"]),
+        (RATE, ["refused", "", "", "warned", ""]),
     ],
 )
 def test_a_change_is_reported_only_where_it_does_harm(kind, expected):
-    starts = {}, {"finished": False}, {"finished": False, "automatic": False}
+    starts = [{}, {"finished": False}, {"finished": False, "automatic": False}]
+    starts += [{"restarted": True}, {"restarted": True, "finished": False}]
     texts = [outcome(describe(1, kind), describe(2, kind), **start) for start in starts]
     assert [text.partition(":")[0] for text in texts] == expected
     assert all("x was 1 and is 2" in text and "move" in text for text in texts if text)
@@ -158,28 +166,90 @@ def test_flags_are_compared_and_their_text_is_not_stored(monkeypatch):
     assert outcome(saved, start("train.py --lr 1 --key other --steps 9"), finished=False) == ""
 
 
-def test_without_a_name_another_rate_is_refused_only_in_a_sweep(monkeypatch, tmp_path):
-    saved, found = describe(1, RATE), describe(2, RATE)
-    assert outcome(saved, found, directory=tmp_path).startswith("alarmed")
-    note_result(tmp_path)
-    assert outcome(saved, found, directory=tmp_path).startswith("refused")
-    monkeypatch.setattr(sys, "argv", ["train.py", "--lr", "2"])
-    assert outcome(saved, describe(2, RATE)).startswith("refused")
-    assert outcome(saved, describe(2, RATE), finished=False).startswith("warned")
+def test_of_a_programs_own_values_only_floats_are_refused():
+    kind = (Refused.IF_FLOAT,)
+    for old, new, expected in (0, 0.1, "refused"), (2, 4, "warned"), (0.5, None, "warned"):
+        assert outcome(describe(old, kind), describe(new, kind)).startswith(expected)
+
+
+@pytest.mark.parametrize(
+    "hide",
+    [
+        lambda key: key,
+        lambda key: {"service": [Namespace(token=key, retries=1)]},
+        lambda key: {key: 1, "other": 2},
+        lambda key: {key: torch.nn.Tanh()},
+        lambda key: partial(print, Path(key), {key}),
+    ],
+)
+def test_free_text_is_neither_recorded_nor_shown(hide, caplog):
+    found = describe(hide("secret_two"), private=True)
+    assert "secret" not in json.dumps(found.record)
+    for private in False, True:  # 0.5.0 has recorded the text
+        with caplog.at_level("INFO", "mpitrain"):
+            text = outcome(describe(hide("secret_one"), private=private), found)
+        assert text.startswith("refused") and "secret" not in text + caplog.text
+        assert outcome(describe(hide("secret_two"), private=private), found) == ""
+
+
+class Table:
+    def __init__(self, x):
+        self.x, self.order = x.numpy(), torch.randperm(len(x))
+
+
+@pytest.mark.parametrize(
+    "hold",
+    [
+        lambda x: x,
+        lambda x: Subset(ConcatDataset([TensorDataset(x[:, 0], x)]), [0]),
+        lambda x: [{"x": row, "y": row.tolist(), "path": str(id(row))} for row in x],
+        Table,
+    ],
+)
+def test_data_in_memory_is_compared_up_to_rounding(hold):
+    x = torch.randn(200, 8, generator=torch.Generator().manual_seed(0))
+    saved, other = describe(data=hold(x)), x.clone()
+    assert outcome(saved, describe(data=hold(x * 3 / 7 / 3 * 7))) == ""
+    other[117, 5] += 1
+    text = outcome(saved, describe(data=hold(other)), finished=False)
+    assert text.startswith("refused") and "the content of data" in text
+
+
+def test_a_finished_run_refuses_other_layers():
+    def start(*layers):
+        return Experiment(None, torch.nn.Sequential(torch.nn.Linear(1, 1), *layers), 2)
+
+    saved = start(torch.nn.ReLU(), torch.nn.Dropout(0.1))
+    assert outcome(saved, start(torch.nn.ReLU(True), torch.nn.Dropout(0.1))) == ""
+    assert outcome(saved, start(torch.nn.ReLU(), torch.nn.Dropout(0.3))).startswith("refused")
+    assert outcome(saved, start(torch.nn.GELU(), torch.nn.Dropout(0.1))).startswith("refused")
+
+
+def test_only_nan_in_what_is_trained_is_a_divergence():
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+    optimizer = torch.optim.SGD(model.parameters())
+    model[0].weight.data[0] = torch.tensor([torch.inf, -torch.inf])
+    model[0].bias.requires_grad_(False).fill_(torch.nan)
+    model[1].running_mean.fill_(torch.nan)
+    assert find_nan(model, [optimizer]) == ""
+    optimizer.state[model[1].bias]["history"] = [torch.tensor([0, torch.nan])]
+    assert find_nan(model, [optimizer]) == "the optimizer's state"
+    model[1].weight.data[1] = torch.nan
+    assert find_nan(model) == "parameter '1.weight'"
 
 
 def with_optimizer(schedule=None, lr=0.1, name=None, ranks=2):
     model = torch.nn.Linear(1, 1)
     optimizer, experiment = torch.optim.SGD(model.parameters(), lr), Experiment(name, model, ranks)
     experiment.add_optimizers([optimizer])
-    experiment.add_schedulers([schedule(optimizer)] if schedule else [], Refused.ALWAYS)
+    experiment.add_schedulers([schedule(optimizer)] if schedule else [])
     return experiment
 
 
-def test_a_named_finished_run_refuses_an_edited_rate_except_at_its_restart(tmp_path):
-    saved, edited = with_optimizer(name="a"), with_optimizer(lr=0.2, name="a")
+def test_a_finished_run_refuses_an_edited_rate_except_at_its_restart(tmp_path):
+    saved, edited = with_optimizer(), with_optimizer(lr=0.2)
     assert outcome(saved, edited, directory=tmp_path).startswith("refused")
-    assert outcome(saved, with_optimizer(lr=0.2, name="a", ranks=4)).startswith("warned")
+    assert outcome(saved, with_optimizer(lr=0.2, ranks=4)).startswith("warned")
     note_result(tmp_path)
     note_requeue(writes=True)
     assert outcome(saved, edited, directory=tmp_path).startswith("warned")
@@ -193,12 +263,10 @@ def test_a_named_finished_run_refuses_an_edited_rate_except_at_its_restart(tmp_p
         (lambda opt, n: SequentialLR(opt, [StepLR(opt, 1), StepLR(opt, n)], [1]), "size was 3"),
     ],
 )
-def test_a_schedule_that_the_checkpoint_overrides_is_named(schedule, phrase):
+def test_an_edited_schedule_is_named(schedule, phrase):
     saved, longer = (with_optimizer(partial(schedule, n=n)) for n in (3, 7))
-    assert outcome(saved, saved, finished=False) == ""
-    assert phrase in outcome(saved, longer, finished=False)
-    assigned = schedules_of([schedule(torch.optim.SGD([torch.ones(1)]), 7)])
-    assert outcome(saved, longer, finished=False, in_effect=assigned) == ""
+    assert outcome(saved, saved) == outcome(saved, longer, finished=False) == ""
+    assert phrase in outcome(saved, longer) and phrase in longer.find_edits(saved.record)[0]
 
 
 def test_the_record_of_release_af840808_is_compared(monkeypatch):
@@ -206,8 +274,7 @@ def test_the_record_of_release_af840808_is_compared(monkeypatch):
     path = Path(__file__).parents[1] / "released" / "experiment-af840808.json"
     saved = json.loads(path.read_text())
     assert outcome(saved, with_optimizer(partial(StepLR, step_size=3))) == ""
-    text = outcome(saved, with_optimizer(partial(StepLR, step_size=4), 0.2), finished=False)
-    assert "base_lrs" in text  # a scheduler would undo a change of "lr" alone
+    text = outcome(saved, with_optimizer(partial(StepLR, step_size=4), 0.2))
     assert "lr was 0.1 and is 0.2; scheduler 0 (StepLR).step_size was 3 and is 4" in text
 
 

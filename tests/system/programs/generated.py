@@ -256,7 +256,7 @@ def check_change(start, draw, folder):
     name = draw.change if adapter else "batch"
     value, phrase = CHANGES[name]
     changed = draw._replace(**{name: value})
-    warned = ["threshold", "flag", "frozen", *(["batch"] if draw.framework == "lightning" else [])]
+    warned = ["threshold", "flag"]
     with (
         mock.patch.object(sys, "argv", ["train.py", "--flag", changed.flag]),
         mock.patch("logging.Logger.warning") as logged,

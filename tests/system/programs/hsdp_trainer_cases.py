@@ -154,6 +154,24 @@ def the_best_model_is_the_one_that_was_evaluated():
 
 
 @case
+def nan_in_one_shard_is_neither_saved_nor_resumed():
+    def poison(_):
+        if RANK == 1:
+            trainer.model.lm_head.weight.to_local().data.fill_(math.nan)
+
+    for name, config in ("nan", None), ("sharded nan", SHARDED):
+        options = {"max_steps": 2, "save_strategy": "steps", "save_steps": 1, "fsdp_config": config}
+        trainer = make(name, At([2], poison), save_total_limit=1, **options)
+        with pytest.raises(mt.errors.Diverged, match="lm_head.weight"):
+            train(trainer)
+        kept = FOLDER / name / "_mpitrain" / "diverged" / "checkpoint-2"
+        on_rank_0(partial(kept.rename, FOLDER / name / kept.name))  # as 0.5.0 would have left it
+        trainer = make(name, learning_rate=0.02, **options)
+        assert trained(trainer).isfinite().all()
+        assert trainer.optimizer.param_groups[0]["initial_lr"] == 0.02
+
+
+@case
 def fsdp2_without_replicas_is_refused():
     for options in {"replicas": 1}, {"parallelism_config": None}:
         with pytest.raises(mt.errors.UsageError, match="dp_replicate_size"):

@@ -49,6 +49,10 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Su
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import mpitrain as mt
+from mpitrain.checkpoint import experiment as experiment_module
+from mpitrain.checkpoint.storage.claims import Claims
+from mpitrain.checkpoint.storage.directory import Directory
+from mpitrain.cli.rollback import roll_back
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.lightning import MPITrainStrategy, last_checkpoint
 from mpitrain.lightning.history import append_history
@@ -607,8 +611,7 @@ def finished():
         assert hooks[1].best_model_path.endswith(f"epoch=1-step={2 * STEPS}.ckpt")
         return trainer
 
-    with warns("a crash loses"):
-        assert run(Monitored(signal_at=2 * STEPS * ACCUMULATE)).code is not None
+    assert run(Monitored(signal_at=2 * STEPS * ACCUMULATE)).code is not None
     first, again = run(Monitored()), run(Monitored(batch_size=4))
     assert first.global_step == again.global_step == 4 * STEPS and not again.model.seen
     assert torch.equal(flat(first.model), flat(again.model))
@@ -665,70 +668,143 @@ def requeued():
 
 
 def experiments():
-    """A change that would have no effect is refused, and a second fit in a process warns."""
+    """An edit applies or is refused, and a second fit in a process warns."""
 
     class Slower(Module):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1, momentum=0.5)
 
-    class Overriding(Slower):
-        def on_train_start(self):
-            self.trainer.optimizers[0].param_groups[0]["lr"] = 0.1
-
     def run(kind=Module, fold=0, experiment="a", max_steps=1, **options):
         loader = DataLoader(DATA, 2, sampler=SubsetRandomSampler(range(fold, 48, 2)))
-        name = "sweep" if experiment else "unnamed sweep"
-        return fit(name, kind(), {"experiment": experiment}, loader, max_steps=max_steps, **options)
+        method = {"experiment": experiment, "resume": True}
+        return fit("sweep", kind(), method, loader, max_steps=max_steps, **options)
 
-    run(experiment=None)
-    lenient = [
-        ({"fold": 1}, "indices"),
-        ({"accumulate_grad_batches": 1}, "global batch"),
-        ({"limit_train_batches": 1}, "limit_train_batches"),
-    ]
-    for change, text in lenient:
-        with warns(text):
-            run(experiment=None, **change)
     run()
     with warns("another experiment: this process [^;]* its own directory. That run has ended"):
         run()
     for change, text in [
-        *lenient,
+        ({"fold": 1}, "indices"),
+        ({"fold": 1, "max_steps": 2}, "other data .*indices"),
+        ({"accumulate_grad_batches": 1}, "global batch"),
+        ({"limit_train_batches": 1}, "limit_train_batches"),
         ({"experiment": "b", "max_steps": 2}, "experiment was"),
         ({"kind": Slower}, "optimizer.lr was 0.5 and is 0.1"),
     ]:
         with pytest.raises(mt.errors.Mismatch, match=text):
             run(**change)
     named = out / backend / "sweep" / "finished-step=1.ckpt"
-    with warns("optimizer.lr was 0.5 and is 0.1"):
-        assert run(Slower, max_steps=2, ckpt_path=named).global_step == 2
     with no_warning():
-        assert run(Overriding, max_steps=2).global_step == 2
-    with warns("optimizer.lr was 0.1 and is 0.5"):
-        assert run(max_steps=3).optimizers[0].param_groups[0]["lr"] == 0.1
+        assert run(fold=1, max_steps=2, ckpt_path=named).global_step == 2
+        for kind, steps, rate in (Slower, 3, 0.1), (Slower, 3, 0.1), (Module, 4, 0.5):
+            experiment_module._results.clear()
+            assert run(kind, 1, max_steps=steps).optimizers[0].param_groups[0]["lr"] == rate
+    with pytest.raises(mt.errors.Mismatch, match="more than max_steps=3"):
+        run(fold=1, max_steps=3)
     fit("stage 1", Module(), RESUME, max_steps=1)
     assert fit("stage 2", Module(signal_at=0), RESUME).code is not None
     with warns("dataset 0 was 48 and is 24"):
         fit("stage 1", Slower(), RESUME, DataLoader(DATA[:24], 2), max_steps=1)
 
 
-def repeated_restart():
-    """Of two requeues, only the one that loads nothing warns."""
-    (run_dir := out / "repeated-job").mkdir(exist_ok=True)
-    for count, resume in enumerate([True, True, False]):
-        resumes._start = resumes.ThisStart()
-        job = {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": str(count)}
-        with (
-            mock.patch.dict(os.environ, job, MPITRAIN_RUN_DIR=str(run_dir)),
-            warnings.catch_warnings(record=True) as caught,
-        ):
-            warnings.simplefilter("always")
-            module = Module(signal_at=STEPS * ACCUMULATE if count == 1 else 0)
-            assert fit("repeated", module, {"resume": resume}).code is not None
-        dist.barrier()
-        (run_dir / "stop").unlink(missing_ok=True)
-        warned = any("pass resume=True" in str(each.message) for each in caught)
-        assert warned == (RANK == 0 and not resume)
+def as_start(job, count):
+    """Let the calls within be those of a start of Slurm's `job`, after `count` requeues."""
+    resumes._start = resumes.ThisStart()
+    experiment_module._results.clear()
+    return mock.patch.dict(os.environ, SLURM_JOB_ID=job, SLURM_RESTART_COUNT=str(count))
+
+
+def restarts():
+    """A restart continues from its own job's last epoch, and other starts do as they are told."""
+
+    def first_step(job, count, width=1, epochs=3, resume=False, **options):
+        module, steps = Monitored(width=width), []
+
+        def crash(trainer, *_):
+            steps.append(trainer.global_step)
+            if count or trainer.current_epoch == epochs:
+                raise InterruptedError
+
+        hooks = [LambdaCallback(on_train_batch_start=crash), ModelCheckpoint(monitor="score")]
+        options |= {"callbacks": hooks, "enable_checkpointing": True, "max_epochs": 9}
+        options |= {"limit_train_batches": 2, "logger": True}
+        with as_start(job, count), pytest.raises(InterruptedError):
+            fit("restarts", module, {"resume": resume}, validate=True, **options)
+        return steps[0]
+
+    assert [first_step("1", 0), first_step("1", 1)] == [0, 3]  # its best model is of step 2
+    assert [first_step("2", 1), first_step("1", 1, width=2)] == [0, 0]
+    assert first_step("4", 0, epochs=1) == 0 and first_step("1", 2, resume=True) == 3
+    (best,) = (out / backend / "restarts").rglob("epoch=1-step=2.ckpt")
+    assert [first_step("3", count, ckpt_path=best) for count in (0, 1)] == [2, 3]
+
+
+def contents(name):
+    """Return the checkpoints below a run's directory, by their relative paths."""
+    dist.barrier()
+    root = out / backend / name
+    files = {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*.ckpt")}
+    dist.barrier()
+    return files
+
+
+def saving(**options):
+    options = {"filename": "{step}", "every_n_train_steps": 2, "save_last": True} | options
+    return {"callbacks": [ModelCheckpoint(**options)], "enable_checkpointing": True}
+
+
+def diverged():
+    def poison(trainer, module, *_):
+        if trainer.global_step == 3 and RANK == SIZE - 1:
+            module.net[2].weight.data[0, 0] = math.nan
+
+    for name, method in ("nan", RESUME), ("local nan", RESUME | DILOCO):
+        options = saving(save_on_exception=True)
+        options["callbacks"].append(LambdaCallback(on_train_batch_end=poison))
+        with pytest.raises(mt.errors.Diverged, match="NaN at step 4"):
+            fit(name, Module(), method, **options)
+        expected = {"checkpoints/last.ckpt", "checkpoints/step=2.ckpt", "diverged/step=4.ckpt"}
+        assert contents(name).keys() == expected
+    resumed = fit("local nan", Module(), RESUME | DILOCO, **saving())
+    assert resumed.ckpt_path.endswith("last.ckpt")
+    assert_close(resumed.model, fit("sound", Module(), DILOCO, **saving()).model)
+
+
+def other_runs():
+    """A new run, a measurement and a second job leave a run's files as they are."""
+
+    def run(method, dropout, *hooks):
+        options = saving(enable_version_counter=False, every_n_train_steps=1)
+        options["callbacks"] += hooks
+        return fit("taken", Module(dropout), method, max_steps=2 + len(hooks), **options)
+
+    run({"resume": False}, 0.0)
+    before = contents("taken")
+    with mock.patch.dict(os.environ, MPITRAIN_MEASURING="1"):
+        run({"resume": False}, 0.1)
+    assert contents("taken") == before
+    run({"resume": False}, 0.2)
+    after = contents("taken")
+    assert set(before.values()) < set(after.values()) and len(after) == 2 * len(before)
+
+    with mock.patch.object(launch, "job_id", lambda: "another job"):
+        rival = Claims(Directory(out / backend / "taken"))
+    with pytest.raises(mt.errors.SaveFailed, match="another job"):
+        run(RESUME, 0.2, LambdaCallback(on_train_start=lambda *_: RANK or rival.check("last.ckpt")))
+    assert contents("taken") == after
+
+
+def rollback():
+    for path, last in (None, True), ("last", True), ("last", "link"):
+        name = f"back {path} {last}"
+        options = partial(saving, save_top_k=-1, save_last=last)
+        method = {"resume": path is None}
+        whole = fit(name, Module(), method, ckpt_path=path, max_steps=4, **options())
+        before = contents(name)
+        if RANK == 0:
+            roll_back(str(out / backend / name), 2)
+        assert set(before.values()) <= set(contents(name).values())
+        again = fit(name, Module(), method, ckpt_path=path, max_steps=4, **options()).model
+        assert len(again.seen) == 2 * ACCUMULATE and torch.equal(flat(again), flat(whole.model))
 
 
 def restart_with_shared_checkpoint_folder():
@@ -794,9 +870,9 @@ def other_internals():
 def named_checkpoint():
     first = last_checkpoint(fit("named", Module(), RESUME, max_steps=1))
     fit("named", Module(), RESUME, max_steps=2)
-    with warns("overrides resume=True.*finished-step=2"):
-        trainer = fit("named", Module(), RESUME, ckpt_path=first, max_steps=2)
-    assert trainer.ckpt_path == first
+    before = contents("named")
+    trainer = fit("named", Module(0.2), RESUME, ckpt_path=first, max_steps=2)
+    assert trainer.ckpt_path == first and set(before.values()) < set(contents("named").values())
     trainer.ckpt_path = first
     trainer.fit(Module(), DataLoader(DATA, 2))
     assert trainer.ckpt_path == first
@@ -1052,6 +1128,30 @@ def released_record():
         fit("record", Module(0.2), {}, DataLoader(DATA[:24], 2), ckpt_path=path, max_epochs=1)
     whole = fit("record whole", Module(0.2), DILOCO, callbacks=[SaveAt(STEPS)])
     assert_close(fit("record", Module(0.2), DILOCO, ckpt_path=path).model, whole.model)
+
+
+def released_diverged():
+    """Release 654d7924 saved it on two ranks, with NaN from step 3 on, and with keys in clear."""
+    released = Path(__file__).parents[2] / "pure" / "released" / "lightning-diverged-654d7924"
+
+    class Slower(Module):
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1, momentum=0.5)
+
+    for name, method, path in ("old", RESUME, None), ("old last", {"resume": False}, "last"):
+        if RANK == 0:
+            shutil.copytree(released, out / backend / name)
+        before, module = contents(name), Slower()
+        module.hparams.update(key="made-up-key-two", users={"made_up_key_two": 1})
+        with logged() as texts:
+            trainer = fit(name, module, method, ckpt_path=path, max_steps=4, **saving())
+        assert trainer.ckpt_path.endswith("step=2.ckpt") and flat(module).isfinite().all()
+        assert trainer.optimizers[0].param_groups[0]["lr"] == 0.1
+        assert RANK or ("key has changed" in str(texts) and not re.search("made.up", str(texts)))
+        assert set(before.values()) < set(contents(name).values())
+    if RANK == 0:
+        root = str(shutil.copytree(released, out / backend / "old back"))
+        assert "moved checkpoints/last.ckpt" in roll_back(root, 2)
 
 
 def stop_for_other_ranks():

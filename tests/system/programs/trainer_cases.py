@@ -36,6 +36,9 @@ from transformers import (
 
 import mpitrain as mt
 from mpitrain.checkpoint import experiment
+from mpitrain.checkpoint.storage.claims import Claims
+from mpitrain.checkpoint.storage.directory import Directory
+from mpitrain.cli.rollback import roll_back
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.runtime import attempts, launch
 from mpitrain.runtime.preemption import resumes
@@ -365,7 +368,7 @@ def a_finished_run_takes_no_further_step():
     assert train(again, **DILOCO).metrics["sent_bytes"] == 0
     assert torch.equal(flat(again.model), final) and again.state.global_step == STEPS
     everywhere(None)  # under torchrun, rank 0 may still be removing the restart record
-    assert sorted(os.listdir(FOLDER / "finished")) == ["_final", f"checkpoint-{STEPS}"]
+    assert sorted(os.listdir(FOLDER / "finished")) == ["_final", "_mpitrain", "checkpoint-10"]
 
 
 @case
@@ -430,6 +433,7 @@ def another_experiment_never_gets_the_old_model():
 
     train(other("changed", save_strategy="steps"))
     (shorter := other("changed")).train_dataset.pop()
+    (relabeled := other("changed", 3)).train_dataset[5]["labels"] += 1
     (frozen := other("changed")).model.first.requires_grad_(False)
     (slower := other("changed")).optimizer.param_groups[0]["lr"] = 0.01
     for trainer, method, text in [
@@ -439,11 +443,12 @@ def another_experiment_never_gets_the_old_model():
         (other("changed", learning_rate=1.0), {}, "learning_rate was 5e-05 and is 1.0"),
         (other("changed"), TOP_K, "compressor was None"),
         (other("changed", 1), {}, "more than max_steps=1"),
+        (frozen, {}, "trainable parameters was '2 of 2"),
+        (relabeled, {}, "other data .*the content of train_dataset"),
     ]:
         with pytest.raises(mt.errors.Mismatch, match=text):
             train(trainer, **method)
-    assert count_steps(frozen, "trainable parameters was '2 of 2") == 0
-    assert count_steps(other("changed", 3, learning_rate=1.0), "was 5e-05 and is 1.0") == 1
+    assert count_steps(other("changed", 3, learning_rate=1.0), "") == 1
     longer = other("changed", 4, max_grad_norm=2.0, save_strategy="steps", save_steps=3)
     assert count_steps(longer, "") == 2
     assert (FOLDER / "changed" / "checkpoint-3").is_dir()
@@ -465,12 +470,10 @@ def the_configuration_and_a_given_optimizer_class_are_compared():
         return trainer
 
     train(start())
-    train(start("named"), experiment=1)
     assert count_steps(start(job=7, pad_token_id=1)) == 0
     for name, value in {"hidden_act": "relu", "num_attention_heads": 4, "eps": 0.1}.items():
-        with pytest.raises(mt.errors.Mismatch, match=f"{name} was .* and is {value!r}"):
-            train(start("named", **{name: value}), experiment=1)
-        assert count_steps(start(**{name: value}), f"{name} was") == 0
+        with pytest.raises(mt.errors.Mismatch, match=f"{name} (was|has changed)"):
+            train(start(**{name: value}))
 
 
 @case
@@ -517,13 +520,116 @@ def none_does_not_resume_another_run_of_the_job():
 
 
 @case
-def a_restart_that_is_sent_back_to_step_0_warns():
-    false = {"resume_from_checkpoint": False}
-    with as_start("10", 0):
-        stop("false", 2, false)
-    with as_start("10", 1):
-        warning = launch.launched() and "leave out resume_from_checkpoint"
-        assert count_steps(make("false", save_at(1)), warning, **false) == STEPS
+def a_restart_continues_whatever_the_program_asks_for():
+    train(make("base", save_at(1), max_steps=1))
+    for job, request in ("10", False), ("12", FOLDER / "base" / "checkpoint-1"):
+        with as_start(job, 0):
+            step = stop(f"job {job}", 2, {"resume_from_checkpoint": request})
+        with as_start(job, 1):
+            trainer = make(f"job {job}")
+            assert count_steps(trainer, "", resume_from_checkpoint=request) == STEPS - step
+    with as_start("13", 0):
+        train(make("job 10", save_at(1), max_steps=1), resume_from_checkpoint=False)
+    with as_start("10", 2), pytest.raises(mt.errors.Mismatch, match="another job has begun"):
+        train(make("job 10"))
+
+
+def contents(folder):
+    """Return the files below a folder, by their relative paths."""
+    everywhere(None)
+    paths = [path for path in (FOLDER / folder).rglob("*") if path.is_file()]
+    files = {str(path.relative_to(FOLDER / folder)): path.read_bytes() for path in paths}
+    everywhere(None)
+    return files
+
+
+def checkpoints_in(folder):
+    return sorted(path.name for path in (FOLDER / folder).glob("checkpoint-*"))
+
+
+@case
+def a_diverged_state_replaces_nothing():
+    def run(name, method, part, **options):
+        def poison(_):
+            weight = trainer.model.second.weight
+            momentum = trainer.optimizer.state[weight]["momentum_buffer"]
+            if RANK == SIZE - 1:
+                (weight.data if part == "parameter" else momentum)[0, 0] = math.nan
+
+        trainer = make(name, At([4], poison), **options)
+        with pytest.raises(mt.errors.Diverged, match=f"{part}.* at step 4"):
+            train(trainer, **method)
+
+    options = {"save_strategy": "steps", "save_steps": 2, "save_total_limit": 1}
+    for method, part in ({}, "optimizer"), (DILOCO, "parameter"):
+        run(part, method, part, **options)
+        assert checkpoints_in(part) == ["checkpoint-2"]
+        assert checkpoints_in(f"{part}/_mpitrain/diverged") == ["checkpoint-4"]
+    torch.testing.assert_close(trained(make("optimizer", **options)), reference(None))
+    train(make("result", max_steps=1))
+    result = contents("result/_final")
+    run("result", {}, "parameter", max_steps=4)
+    assert contents("result/_final") == result
+
+
+@case
+def a_diverged_run_of_release_654d7924_resumes_from_before():
+    """That release has written it on 2 ranks, with NaN from step 3 on, and with a key in clear."""
+    released = Path(__file__).parents[2] / "pure" / "released" / "trainer-diverged-654d7924"
+    on_rank_0(lambda: shutil.copytree(released, FOLDER / "old nan"))
+    trainer = make("old nan", save_at(3), max_steps=4, save_total_limit=2)
+    trainer.args.api_key = "made-up-key-two"
+    trainer.optimizer.param_groups[0]["momentum"] = 0.25
+    with logged() as texts:
+        assert count_steps(trainer) == 2
+    assert RANK or ("api_key has changed" in str(texts) and "made-up" not in str(texts))
+    assert trainer.optimizer.param_groups[0]["momentum"] == 0.25
+    assert checkpoints_in("old nan") == ["checkpoint-2", "checkpoint-3"]
+
+
+@case
+def edited_settings_apply_and_a_rollback_goes_back():
+    def start(steps, rate, decay=0.0):
+        options = {"learning_rate": rate, "weight_decay": decay, "lr_scheduler_type": "linear"}
+        trainer = make("edited", save_at(2, 3, 4), max_steps=steps, **options)
+        trainer.optimizer, seen = None, []
+        trainer.add_callback(spy := TrainerCallback())
+        spy.on_step_begin = lambda *_, optimizer, **__: seen.append(dict(optimizer.param_groups[0]))
+        assert count_steps(trainer, "") == len(seen)
+        experiment._results.clear()
+        return [(pytest.approx(group["lr"]), group["weight_decay"]) for group in seen]
+
+    assert len(start(4, 0.4)) == 4
+    before = contents("edited")
+    on_rank_0(lambda: roll_back(str(FOLDER / "edited"), 2))
+    assert checkpoints_in("edited") == ["checkpoint-2"]
+    assert set(before.values()) <= set(contents("edited").values())
+    assert start(4, 0.04, 0.5) == [(0.02, 0.5), (0.01, 0.5)]
+    assert start(4, 0.04, 0.5) == []
+    with pytest.raises(mt.errors.UsageError, match="no checkpoint of step 1; .* 2, 3, 4"):
+        roll_back(str(FOLDER / "edited"), 1)
+
+
+@case
+def a_run_deletes_only_its_own_checkpoints():
+    options = {"max_steps": 2, "save_strategy": "steps", "save_steps": 1}
+    train(make("taken", **options))
+    before, new = contents("taken"), {"resume_from_checkpoint": False}
+    with mock.patch.dict(os.environ, MPITRAIN_MEASURING="1"):
+        assert count_steps(make("taken", save_total_limit=1, **options), **new) == 2
+    assert contents("taken") == before
+    train(make("taken", save_total_limit=1, seed=1, **options), **new)
+    (folder,) = (FOLDER / "taken" / "_mpitrain").glob("other-run-*")
+    assert contents(folder) == {name: x for name, x in before.items() if "_mpitrain" not in name}
+    assert checkpoints_in("taken") == ["checkpoint-2"]
+
+    with mock.patch.object(launch, "job_id", lambda: "another job"):
+        rival = Claims(Directory(FOLDER / "taken" / "_mpitrain"))
+    before = contents("taken/checkpoint-2")
+    trainer = make("taken", At([1], lambda _: RANK or rival.check("checkpoint-3")), **options)
+    with pytest.raises(mt.errors.SaveFailed, match="another job"):
+        train(trainer, **new)
+    assert contents("taken/checkpoint-2") == before
 
 
 @case
@@ -564,7 +670,7 @@ def a_record_of_release_f4c27bb_is_compared():
     (other := start(seed=1)).optimizer.param_groups[0]["lr"] = 0.2
     other.train_dataset.pop()
     data = "train_dataset was 32.*" if SIZE == 2 else ""  # it may be one rank's shard
-    with pytest.raises(mt.errors.Mismatch, match=f"seed was 42.*{data}lr was 0.1"):
+    with pytest.raises(mt.errors.Mismatch, match=f"lr was 0.1.*seed was 42.*{data}"):
         train(other, **DILOCO)
     assert count_steps(start(patience=9), **DILOCO) == STEPS - 4
 
@@ -574,7 +680,9 @@ def the_checkpoint_written_last_is_kept_and_resumed():
     train(make("back", save_at(1, 5, 6), max_steps=6))
     first = FOLDER / "back" / "checkpoint-1"
     train(make("back", save_at(2), max_steps=2, save_total_limit=2), resume_from_checkpoint=first)
-    on_rank_0(lambda: os.utime(FOLDER / "back" / "checkpoint-6"))  # as a copy does
+    assert checkpoints_in("back") == ["checkpoint-1", "checkpoint-2"]
+    assert len(list((FOLDER / "back").glob("_mpitrain/other-run-*/checkpoint-[56]"))) == 2
+    on_rank_0(lambda: os.utime(first))  # as a copy does
     assert count_steps(make("back", max_steps=3), "") == 1
 
 

@@ -24,7 +24,7 @@ trainer:
       dirpath: ${hydra:runtime.output_dir}/checkpoints
       monitor: val/loss
       save_last: true
-    - _target_: lightning.pytorch.callbacks.ModelCheckpoint  # or a crash loses all since the best
+    - _target_: lightning.pytorch.callbacks.ModelCheckpoint
       dirpath: ${hydra:runtime.output_dir}/latest
     - {_target_: lightning.pytorch.callbacks.EarlyStopping, monitor: val/loss, patience: 3}
 hydra:
