@@ -62,19 +62,18 @@ class RunFiles:
         self.program: list[str] = []
         self.diverged: list[str] = []
         self._written: dict[str, Any] = {}  # their labels; another job may rewrite the list
-        self._claims: Claims | None = None
+        self._claims: dict[str, Claims] = {}  # by directory
         self._has_saved = False
 
-    def claim_root(self) -> None:
-        """Refuse saves while another job saves in the root. Only runs that resume need it alone."""
-        if "://" not in self.root and self._claims is None:
-            self._claims = Claims(Directory(self.root))
-            self._claims.begin()
+    def claim(self, directory: str) -> None:
+        """Refuse saves while another job saves in `directory`, from which this program resumes."""
+        if "://" not in directory and directory not in self._claims:
+            self._claims[directory] = Claims(Directory(directory))
+            self._claims[directory].begin()
 
     def release(self) -> None:
-        if self._claims is not None:
-            self._claims.release()
-            self._claims = None
+        while self._claims:
+            self._claims.popitem()[1].release()
 
     def continue_from(self, path: str, automatic: bool) -> bool:
         """Join the run that saved `path`, unless this start branches from it. Return which."""
@@ -95,9 +94,9 @@ class RunFiles:
     def make_room(self, path: str) -> None:
         """Get ready to write a sound checkpoint to `path`. Raises SaveFailed."""
         fence.check(f"save {path}")
-        if self._claims is not None:
-            os.makedirs(self.root, exist_ok=True)
-            self._claims.check(os.path.basename(path))
+        for directory, claims in self._claims.items():
+            os.makedirs(directory, exist_ok=True)
+            claims.check(os.path.basename(path))
         while self.diverged:
             _move_aside(self.diverged.pop(), aside.DIVERGED)
         if not self._owns(path):

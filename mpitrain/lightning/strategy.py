@@ -133,6 +133,7 @@ class MPITrainStrategy(DDPStrategy):
       the newest checkpoint that belongs to the directory of this `ModelCheckpoint`.
     - A `ModelCheckpoint` without `dirpath` saves in the logger's `version_N`, so all versions are
       searched. If the program has already set the version or used the logger, just that one is.
+    - A save raises `SaveFailed` if another such job is saving in that directory.
     - In `validate`, `test`, `predict`, a `Tuner` and a `fast_dev_run`, Lightning always chooses.
 
     Resuming:
@@ -223,6 +224,7 @@ class MPITrainStrategy(DDPStrategy):
         # What the program's way of resuming implies.
         self._records_end = False  # a program that uses no checkpoints gets none
         self._asks_for_newest = False  # it has called `last_checkpoint`
+        self._asks_for_last = False  # it passes ckpt_path="last", without resume=True
         self._checks_saves = False  # whether to check that the next start could read a save
         self._has_chosen = False  # whether Lightning has let us choose a checkpoint
         # Saving.
@@ -397,9 +399,11 @@ class MPITrainStrategy(DDPStrategy):
         self._checks_saves = weights_only is not False
         self._searches_rate = restart.searches_rate(trainer)
         self._choice = Choice(path)
+        self._asks_for_last = False
         if trainer.fast_dev_run or restart.is_tuning(trainer):
             return path
         super().setup_environment()  # for the broadcast: rank 0 alone searches
+        self._asks_for_last = path == "last" and not self.resume
         if self.resume or path == "last":
             self._records_end = True
         found: Any = None
@@ -422,7 +426,7 @@ class MPITrainStrategy(DDPStrategy):
             self._files = RunFiles(root)
         self._files.program = program
         if self.resume or self._asks_for_newest:
-            self._files.claim_root()
+            self._files.claim(root)
         if os.path.isdir(root):
             fence.remove_superseded(root)
 
@@ -574,6 +578,9 @@ class MPITrainStrategy(DDPStrategy):
         """Start the monitor, and complete a resume."""
         self._start_monitor()
         self._compare_settings(finished=False)
+        if self._asks_for_last and self.is_global_zero:  # such runs may share a root
+            for saver in restart.savers(self._trainer):
+                self._run_files.claim(str(saver.dirpath))
         if not self._trainer.should_stop:
             restart.forget_early_stop(self._trainer)
         if self._position is not None:

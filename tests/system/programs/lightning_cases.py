@@ -706,6 +706,25 @@ def experiments():
         fit("stage 1", Slower(), RESUME, DataLoader(DATA[:24], 2), max_steps=1)
 
 
+def edited_schedule():
+    """The rate follows the edited schedule from the saved step on."""
+
+    class Cosine(Module):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), self.rate)
+            cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.trainer.max_steps)
+            return [optimizer], [{"scheduler": cosine, "interval": "step"}]
+
+        def on_before_optimizer_step(self, optimizer):
+            rates.append(optimizer.param_groups[0]["lr"])
+
+    rates = []
+    for Cosine.rate, steps in (0.4, 2), (0.1, 4):
+        with no_warning():
+            fit("cosine", Cosine(), RESUME, max_steps=steps)
+    assert rates == pytest.approx([0.4, 0.2, 0.05, 0.05 * (1 + math.cos(3 * math.pi / 4))])
+
+
 def as_start(job, count):
     """Let the calls within be those of a start of Slurm's `job`, after `count` requeues."""
     resumes._start = resumes.ThisStart()
@@ -772,9 +791,10 @@ def diverged():
 def other_runs():
     """A new run, a measurement and a second job leave a run's files as they are."""
 
-    def run(method, dropout, *hooks):
+    def run(method, dropout, *hooks, path=None):
         options = saving(enable_version_counter=False, every_n_train_steps=1)
         options["callbacks"] += hooks
+        options["ckpt_path"] = path
         return fit("taken", Module(dropout), method, max_steps=2 + len(hooks), **options)
 
     run({"resume": False}, 0.0)
@@ -786,10 +806,12 @@ def other_runs():
     after = contents("taken")
     assert set(before.values()) < set(after.values()) and len(after) == 2 * len(before)
 
-    with mock.patch.object(launch, "job_id", lambda: "another job"):
-        rival = Claims(Directory(out / backend / "taken"))
-    with pytest.raises(mt.errors.SaveFailed, match="another job"):
-        run(RESUME, 0.2, LambdaCallback(on_train_start=lambda *_: RANK or rival.check("last.ckpt")))
+    for method, path, folder in (RESUME, None, ""), ({"resume": False}, "last", "checkpoints"):
+        with mock.patch.object(launch, "job_id", lambda: "another job"):
+            rival = Claims(Directory(out / backend / "taken" / folder))
+        saves = LambdaCallback(on_train_batch_start=lambda *_, x=rival: RANK or x.check("a.ckpt"))
+        with pytest.raises(mt.errors.SaveFailed, match="another job"):
+            run(method, 0.2, saves, path=path)
     assert contents("taken") == after
 
 
@@ -1138,6 +1160,7 @@ def released_diverged():
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1, momentum=0.5)
 
+    fit("group", Module(), {}, max_steps=0)  # `contents` needs the process group
     for name, method, path in ("old", RESUME, None), ("old last", {"resume": False}, "last"):
         if RANK == 0:
             shutil.copytree(released, out / backend / name)
