@@ -3,25 +3,23 @@
 import contextlib
 import importlib.util
 import os
-import threading
 import time
 
 from mpitrain import trace
 from mpitrain.checkpoint import ranks
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.contents import (
+    arguments,
     divided,
     dtensors,
     hyperparameters,
     methods,
-    names,
-    per_rank,
     streams,
     trained,
 )
 from mpitrain.checkpoint.contents.save_check import find_refusals, watch_optimizers
 from mpitrain.checkpoint.contents.training_state import TrainingState
-from mpitrain.checkpoint.format.layout import ARGUMENTS, file_name, part_labels
+from mpitrain.checkpoint.format.layout import file_name
 from mpitrain.checkpoint.load import (
     is_resume,
     load_parts,
@@ -33,7 +31,7 @@ from mpitrain.checkpoint.reading.opening import Lister
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
 from mpitrain.checkpoint.snapshots.snapshots import Snapshots, is_failure
-from mpitrain.checkpoint.storage import fence, files
+from mpitrain.checkpoint.storage import fence
 from mpitrain.checkpoint.storage.claims import Claims
 from mpitrain.checkpoint.storage.directory import LOG, Directory
 from mpitrain.checkpoint.storage.prune import Pruner
@@ -62,9 +60,7 @@ from mpitrain.utils import filesystem
 from mpitrain.utils.dtensors import reshard
 from mpitrain.utils.log import log_result
 
-POLL = 0.05  # seconds between two looks at a save that is under way
-SLOW = 0.1   # seconds of waiting for an earlier save that are logged
-CLEAN_UP = 5.0  # seconds that removing the files of a failed background save may hold up its error
+SLOW = 0.1  # seconds of waiting for an earlier save that are logged
 
 
 class Checkpoints:
@@ -85,8 +81,8 @@ class Checkpoints:
         mode: "shared" (one file), "sharded" (one per rank, which avoids lock contention) or
             "collective" (one file, through parallel HDF5).
         comm: The ranks, as for `Sampler`. Under torchrun each process works alone by default,
-            until it passes DTensors or a method's state. From then on all ranks of torch's default
-            group take part, as they always do in `should_stop`.
+            until it passes DTensors, a method's state or the optimizer of such a method. From then
+            on all ranks of torch's default group take part, as they always do in `should_stop`.
         keep_every: Pin every step that is a multiple of this.
         coherent: Whether several nodes can safely write one file; if not, as on NFS, rank 0 writes
             alone. Default: True on Lustre, GPFS, local file systems and a single node.
@@ -294,7 +290,7 @@ class Checkpoints:
         self._finish()
         if self._directory.read_only:
             self._choose_writers(required=True)
-        labels = _labels(parts)
+        labels = arguments.labels_of(parts)
         on_root(self._comm, lambda: self._check_replaceable(file_name(step), labels), SaveFailed)
         if self._comm.rank == 0:
             resumes.note_checkpoints_save(self._directory.path, step, is_resume(parts))
@@ -314,19 +310,14 @@ class Checkpoints:
             self._snapshots.saved(step)
         self._gather_pieces(parts)
 
-    def _parts(self, model, optimizer, scheduler, scaler, data, extra, state):
-        """Return the arguments of `save` or `load` by name, with False as None."""
-        droppable = {"scheduler": scheduler, "scaler": scaler}
-        self._dropped |= {name for name, part in droppable.items() if part is False}
-        scheduler, scaler = (None if part is False else part for part in droppable.values())
-        scheduler, state = per_rank.with_schedulers(scheduler, state)
-        return {"model": model, "optimizer": names.as_one_optimizer(optimizer),
-                "scheduler": scheduler, "scaler": scaler, "data": data, "extra": extra,
-                "state": state}
+    def _parts(self, *values):
+        parts, dropped = arguments.to_parts(*values)
+        self._dropped |= dropped
+        return parts
 
-    def _parts_to_save(self, *arguments):
-        parts = self._parts(*arguments)
-        self._prepare(parts["model"], parts["state"])
+    def _parts_to_save(self, *values):
+        parts = self._parts(*values)
+        self._prepare(parts)
         return {**parts, "state": methods.for_save(parts, self._comm.size),
                 "streams": self._streams, "differing": self._differing}
 
@@ -337,8 +328,7 @@ class Checkpoints:
         self._directory.history.refresh()
         if not self._claims.owns(name) or name in self._directory.abandoned():
             return
-        lost = [label for label in self._pruner.parts_of(name) if label not in labels
-                and label.removeprefix("state['").partition("[")[0] not in self._dropped]
+        lost = arguments.find_lost(self._pruner.parts_of(name), labels, self._dropped)
         if lost and name not in dict(self.skipped):
             raise SaveFailed(f"{self._directory.file(name)} also holds {', '.join(lost)}, which "
                              "this save would lose: pass the same parts, or save in another "
@@ -470,7 +460,7 @@ class Checkpoints:
         if step is not None:
             _check_step(step)
         parts = self._parts(model, optimizer, scheduler, scaler, data, extra, state)
-        self._prepare(model, parts["state"], is_training=is_resume(parts))
+        self._prepare(parts, is_training=is_resume(parts))
         with self._keeping_sound_snapshot():
             self._finish()
         return self._load(parts, verify, keep_settings, step, required)
@@ -607,11 +597,11 @@ class Checkpoints:
                 self._pruner.trust(index.name, verified=True)
         self._directory.record("loaded", index.name, ranks=self._comm.size, **details)
 
-    def _prepare(self, model, state, is_training=True):
+    def _prepare(self, parts, is_training=True):
         """Reshard the model, and join the other ranks of torch if the arguments need them."""
-        reshard(model)
+        reshard(parts["model"])
         self._claims.rank = ranks.own_rank()
-        if self._may_join and ranks.torch_size() > 1 and ranks.need_all(model, state):
+        if self._may_join and ranks.torch_size() > 1 and ranks.need_all(parts):
             self._finish()
             self._comm, self._may_join = comm_of(), False
             self._choose_writers()
@@ -649,7 +639,7 @@ class Checkpoints:
         if beyond := on_root(self._comm, lambda: self._look_beyond(step), SaveFailed):
             self._finish()  # a background save may still fail
         if beyond and self._comm.rank == 0 and not fence.is_superseded():
-            self._abandon(self._look_beyond(step), step)  # that save may have moved some aside
+            self._directory.go_back(step, self._look_beyond(step))  # some may have moved aside
         if self._snapshots and (beyond or step < self._step):
             self._snapshots.set_back(step)
         self._step, self._has_written = step, True
@@ -659,16 +649,6 @@ class Checkpoints:
         beyond = [name for other, name in self._directory.checkpoints() if other > step]
         ignored = self._directory.abandoned() | dict(self.skipped).keys() if beyond else ()
         return [name for name in beyond if name not in ignored]
-
-    def _abandon(self, names, step):
-        for name in reversed(names):  # the highest last, so a kill changes no load
-            try:
-                self._directory.abandon(name)
-            except OSError as error:
-                LOG.warning("load() would choose %s instead of step %d, as it cannot be marked as "
-                            "abandoned: %s", self._directory.file(name), step, error)
-                return
-            LOG.info("the run has gone back to step %d, so load() passes over %s", step, name)
 
     def _can_hand_over(self, model):
         """Return False, with a warning, if rank 0 would have to copy all of a sharded state."""
@@ -706,19 +686,12 @@ class Checkpoints:
         if task is None:
             return
         begun = time.monotonic()
-        while True:
-            replies = self._comm.all_gather_object(self._background.poll(POLL))
-            error = next((error for _, error in replies if error), None)
-            if error or not any(is_pending for is_pending, _ in replies):
-                break
-        self._background.settle()
+        error = self._background.wait(self._comm)
         seconds = time.monotonic() - begun
         self.waited += seconds
         if seconds > SLOW:
             LOG.info("waited %.1f s for the save of step %d", seconds, task.step)
         if error:
-            if self._comm.rank == 0:
-                _clean_up(task)
             raise error
         if self._comm.rank == 0:
             self._pruner.trust(task.name)
@@ -735,24 +708,6 @@ class Checkpoints:
         finally:
             if self._comm.rank == 0:
                 os.unlink(self._directory.file(token))
-
-
-def _labels(parts):
-    """Return the parts as `Reader.parts` would."""
-    keys = [key for key, item in parts["state"].items() if not per_rank.is_collective(item)]
-    return part_labels([name for name in ARGUMENTS if parts[name] is not None], keys)
-
-
-def _clean_up(task):
-    """Remove the files of a failed background save, unless their file system hangs."""
-    def remove():
-        with contextlib.suppress(OSError):
-            exchange.clear(task, failed=True)
-        files.clean_up(task.path)
-
-    thread = threading.Thread(target=remove, daemon=True)
-    thread.start()
-    thread.join(CLEAN_UP)
 
 
 def _checked_flag(name, value):

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from mpitrain.checkpoint.contents import dtensors, per_rank
+from mpitrain.checkpoint.contents import dtensors, methods, per_rank
 from mpitrain.comm import ranks
 from mpitrain.comm.process_group import comm_of
 from mpitrain.runtime import launch
@@ -32,6 +32,8 @@ def own_rank() -> int:
     return ranks.in_job()[0]
 
 
-def need_all(model: object, state: Mapping[str, object]) -> bool:
+def need_all(parts: Mapping[str, Any]) -> bool:
     """Return whether these arguments of `save` or `load` cannot be handled by one rank."""
-    return dtensors.is_sharded(model) or any(map(per_rank.is_collective, state.values()))
+    if dtensors.is_sharded(parts["model"]) or methods.need_other_ranks(parts, torch_size()):
+        return True
+    return any(map(per_rank.is_collective, parts["state"].values()))

@@ -184,6 +184,26 @@ def test_every_compressor_keeps_replicas_equal_and_resumes_exactly(group, name):
     assert_equal_on_all_ranks(model)
 
 
+@pytest.mark.parametrize("passed", [None, "own name"])
+def test_a_checkpoint_holds_the_method_unasked(gloo, shared_path, passed):
+    def start():
+        model, optimizer = make(gloo)
+        method = mt.register_synchronizer(model, optimizer, mt.DiLoCo(every=2))
+        return model, optimizer, method
+
+    (model, optimizer, method), (resumed, other, _) = start(), start()
+    with mt.Checkpoints(shared_path) as checkpoints:
+        plain = make(gloo)
+        checkpoints.save(1, *plain)  # as of an older release, or before the method was added
+        assert checkpoints.load(model, optimizer) == 1
+        train(model, optimizer, range(3))
+        checkpoints.save(3, model, optimizer, state=passed and {passed: method})
+        checkpoints.load(resumed, other)
+    for each in (model, optimizer), (resumed, other):
+        train(*each, range(3, 5))
+    assert values(resumed).equal(values(model))
+
+
 @pytest.mark.parametrize("name", ["int4", "power_sgd", "gtop_k"])
 @pytest.mark.long
 def test_gloo_gives_what_mpitrain_gives(gloo, name):

@@ -88,7 +88,7 @@ def plain():
 
 def test_resumes_after_every_kind_of_save_have_the_weights_of_plain_torch(manual, plain):
     launches = [run for run in manual.follow("checkpoints.md").runs if run.weights]
-    assert len(launches) == 5
+    assert len(launches) == 6
     for run in launches:
         assert_weights(run.weights[1], plain[int(run.command.split()[-1])])
 
@@ -101,6 +101,21 @@ def test_the_exports_have_the_weights_of_plain_torch(manual, plain, monkeypatch)
     model = new_model()
     exec(fragment("checkpoints.md", "load_file"), {"model": model})
     assert_weights(flat(model), plain[60])
+
+
+def test_the_weights_alone_load_from_the_run_and_from_its_diverged_state(
+    manual, plain, tmp_path, monkeypatch
+):
+    shutil.copytree(manual.follow("checkpoints.md").folder / "runs/mine", tmp_path / "runs/mine")
+    model = new_model()
+    monkeypatch.chdir(tmp_path)
+    exec(fragment("checkpoints.md", "required"), {"mt": mt, "model": model})
+    assert_weights(flat(model), plain[120])
+    model[0].bias.data[0] = torch.nan
+    with pytest.raises(mt.errors.Diverged):
+        mt.Checkpoints("runs/mine").save(90, model=model)
+    exec(fragment("checkpoints.md", "diverged"), {"mt": mt, "model": (model := new_model())})
+    assert model[0].bias[0].isnan()
 
 
 def test_the_best_model_has_the_lowest_held_out_loss(manual, plain):

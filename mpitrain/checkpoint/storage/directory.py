@@ -76,6 +76,17 @@ class Directory:
         """Mark a checkpoint as abandoned, or no longer."""
         self._mark(_marker(name), abandoned)
 
+    def go_back(self, step, names):
+        """Abandon `names`, which are later than `step`. The first goes last, as a load takes it."""
+        for name in reversed(names):
+            try:
+                self.abandon(name)
+            except OSError as error:
+                LOG.warning("load() would choose %s instead of step %d, as it cannot be marked as "
+                            "abandoned: %s", self.file(name), step, error)
+                return
+            LOG.info("the run has gone back to step %d, so load() passes over %s", step, name)
+
     def warn_if_behind(self, step):
         """Warn if this is a shared run that has more rounds than its checkpoint `step`."""
         if not os.path.exists(self.file(SHARED_RUN)):

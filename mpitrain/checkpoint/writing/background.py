@@ -8,16 +8,19 @@ the job itself ends it, too: Slurm the whole cgroup. The memory is kept for the 
 one is under way, and it holds 1/size of the state on each rank.
 """
 
+import contextlib
 import json
 import mmap
 import os
 import socket
 import subprocess
 import sys
+import threading
 import weakref
 
 from mpitrain.checkpoint.format.rawbytes import copy_into
-from mpitrain.checkpoint.storage import fence
+from mpitrain.checkpoint.storage import fence, files
+from mpitrain.checkpoint.writing import exchange
 from mpitrain.checkpoint.writing.connection import Connection
 from mpitrain.checkpoint.writing.interpreter import command, stop_signals_blocked
 from mpitrain.config import child_environment, environment
@@ -27,6 +30,8 @@ from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import memfile
 from mpitrain.utils.log import write_line
 
+POLL = 0.05     # seconds between two looks at a save that is under way
+CLEAN_UP = 5.0  # seconds for which removing the files of a failed save may delay its error
 BOOT = "from mpitrain.checkpoint.writing.writer import main; main(int(sys.argv[1]), sys.argv[2])"
 # What makes a process one of the job's: MPI's variables, and the mark by which `mpitrain launch`
 # finds all that it is to kill. With restarts a writer keeps the mark: it could not commit anyway.
@@ -78,11 +83,19 @@ class Background:
         self._connection.wait(seconds)
         return self._connection.is_pending, self._connection.error
 
-    def settle(self):
-        """Forget the save under way; a process that is not done with it is ended."""
+    def wait(self, comm):
+        """Wait for the save under way, and forget it; return any rank's error. Collective."""
+        while True:
+            replies = comm.all_gather_object(self.poll(POLL))
+            error = next((error for _, error in replies if error), None)
+            if error or not any(is_pending for is_pending, _ in replies):
+                break
         if self._connection.is_pending:
             self._connection.kill()
+        if error and comm.rank == 0:
+            _clean_up(self.job)
         self.job = self._connection.error = None
+        return error
 
     def close(self):
         """Let the process end what it has in hand, and wait for it."""
@@ -103,6 +116,18 @@ class Memory:
         weakref.finalize(self, os.close, self.file)
         os.truncate(self.file, max(1, nbytes))
         self.map = mmap.mmap(self.file, max(1, nbytes))
+
+
+def _clean_up(job):
+    """Remove the files of a failed save, unless their file system hangs."""
+    def remove():
+        with contextlib.suppress(OSError):
+            exchange.clear(job, failed=True)
+        files.clean_up(job.path)
+
+    thread = threading.Thread(target=remove, daemon=True)
+    thread.start()
+    thread.join(CLEAN_UP)
 
 
 def _abandoned(connection, owner):

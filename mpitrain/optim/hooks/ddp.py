@@ -186,8 +186,8 @@ class DDPState(RegisteredMethod):
     """The state of a DDP model's compressor and synchronizer.
 
     `register_compression` and `register_synchronizer` create it from their model, optimizer,
-    compressor, synchronizer and scaler. To save it, pass `state={"method": state}` to
-    `Checkpoints`, or store the result of `full_state_dict`.
+    compressor, synchronizer and scaler. `Checkpoints` saves it with the optimizer. For another
+    library, use `stateful` or `full_state_dict`.
 
     Attributes:
         comm: The ranks of the model's process group.

@@ -177,9 +177,13 @@ class RegisteredMethod:
     def _hook_optimizer_steps(self) -> None:
         """Follow the steps of our own optimizers, or without any those of all in the process."""
         self._discarded: DiscardedGradients | None = None
-        registered_methods.add(
-            self, self._params, self.comm.size, RegisteredMethod._is_within_round
+        registration = registered_methods.Registration(
+            parameter_ids=frozenset(map(id, self._params)),
+            ranks=self.comm.size,
+            has_state=self._strategy.needs_steps,
+            is_within_round=RegisteredMethod._is_within_round,
         )
+        registered_methods.add(self, registration)
         if self._optimizer is None:
             _without_optimizer().add(self)
             transport = self._strategy.transport
