@@ -25,7 +25,6 @@ optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.02)
 scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
 sampler = mt.Sampler(len(train), batch_size=64 // comm.size)
 loader = DataLoader(train, batch_sampler=sampler)
-# With num_workers, a loader outside `sampler.batches` needs this call to survive a stop signal.
 valid_loader = DataLoader(shard, batch_size=256)
 meter = {"total": 0.0, "lowest": float("inf")}  # a resume would lose plain variables
 

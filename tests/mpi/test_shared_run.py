@@ -484,6 +484,15 @@ def test_a_loop_that_is_left_has_saved_and_keeps_the_ranks_equal(comm, shared_pa
     assert torch.equal(flat(job.model), flat(saved))
 
 
+def test_an_outer_step_that_gives_nan_costs_no_checkpoint(alone, tmp_path, monkeypatch):
+    job = Job(alone, tmp_path, 1000, DILOCO, keep_every=1)
+    with pytest.raises(Diverged), job.join():
+        for _ in job.steps():
+            if job.run.round == 2:
+                monkeypatch.setattr(weights.Weights, "_outer_step", lambda *_: math.nan)
+    assert Store(tmp_path).states() and max(Store(tmp_path).states()) == 2
+
+
 def test_a_measured_program_takes_no_part_in_the_run(alone, tmp_path, monkeypatch):
     monkeypatch.setenv("MPITRAIN_MEASURING", "1")
     assert len(Job(alone, tmp_path / "run", 24).train()) == 6

@@ -230,3 +230,24 @@ def test_a_requeue_keeps_the_nodes_that_the_user_has_excluded(slurm, tmp_path):
     excluded = slurm.run("scontrol", "show", "hostnames", job.show("ExcNodeList"))
     assert sorted(excluded.split()) == ["node1", other]
     finish(job)
+
+
+DIVERGING = """
+import math, torch, mpitrain as mt
+comm = mt.init()
+model = torch.nn.Linear(4, 4)
+optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+checkpoints = mt.Checkpoints("runs/mine", keep=1)
+for step in range(checkpoints.load(model, optimizer) + 1, 7):
+    optimizer.zero_grad()
+    model(torch.full((4,), math.nan if (step, comm.rank) == (3, 1) else 1.0)).sum().backward()
+    optimizer.step()
+    checkpoints.save(step, model, optimizer)
+"""
+
+
+def test_a_diverging_job_ends_and_keeps_its_sound_checkpoint(slurm, tmp_path):
+    job = submit(slurm, tmp_path, "readme", source=DIVERGING, max_restarts=2)
+    assert_gone(job, "FAILED")
+    assert job.outcome()[0] == "diverged" and "restart 1" not in job.text()
+    assert max(job.folder.glob("runs/mine/*.h5")).name == "step-00000002.h5"

@@ -11,7 +11,7 @@ from typing import Any
 
 from mpitrain import config
 from mpitrain.errors import Diverged
-from mpitrain.runtime import exit_hooks, handled, launch
+from mpitrain.runtime import cause, exit_hooks, handled, launch
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.outcome import DIVERGED, DONE, FAILED, Outcome
 from mpitrain.utils.native import load_library
@@ -25,7 +25,8 @@ def record_divergence(error: BaseException | None) -> bool:
     """Record the outcome `diverged` if that is why `error` ends the program; return whether."""
     found = next((one for one in handled.chain(error) if isinstance(one, Diverged)), None)
     if found is not None and (run_dir := _watched or config.environment().run_dir):
-        outcome.record(run_dir, Outcome(DIVERGED, str(found)))
+        _, why = cause.owner(0, str(found))  # without the rank that has found it
+        outcome.record(run_dir, Outcome(DIVERGED, why))
     return found is not None
 
 

@@ -31,7 +31,8 @@ NOT_OF_A_LIBRARY = """_DummyThread _Py_DumpTraceback _addressof _asdict _at_fork
 _current_frames _default_context _fields _forkserver _getframe _inheriting _is_owned
 _preload_modules _run_module_as_main _sizeof _value_ _MCA_ _final _per_second _FillValue _Unsigned
 _kind _meta _mpitrain _get_lr_called_within_step _is_initial _last_lr _milestones
-_step_count _to_copy"""
+_step_count _to_copy
+_args _dangling _initializing _start_method"""
 
 
 def names_of(library):
