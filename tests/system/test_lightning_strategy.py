@@ -13,7 +13,8 @@ other_batch_size evaluation finished whole_epochs partial_epochs unusual_positio
 derived_weights replaced_optimizer devices pauses fabric requeued stateful_loader experiments
 same_samples resume_option named_checkpoint last last_in_shared_root unreadable rate_finder
 seeds_of_test_workers wrappers_and_export other_internals pytorch_lightning_package
-save_now restarts restart_with_shared_checkpoint_folder diverged other_runs rollback edited_schedule"""
+save_now restarts restart_with_shared_checkpoint_folder diverged other_runs rollback
+edited_schedule"""
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 

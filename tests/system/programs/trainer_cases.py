@@ -670,7 +670,7 @@ def a_record_of_release_f4c27bb_is_compared():
     (other := start(seed=1)).optimizer.param_groups[0]["lr"] = 0.2
     other.train_dataset.pop()
     data = "train_dataset was 32.*" if SIZE == 2 else ""  # it may be one rank's shard
-    with pytest.raises(mt.errors.Mismatch, match=f"lr was 0.1.*seed was 42.*{data}"):
+    with pytest.raises(mt.errors.Mismatch, match=f"(?=.*lr was 0.1).*seed was 42.*{data}"):
         train(other, **DILOCO)
     assert count_steps(start(patience=9), **DILOCO) == STEPS - 4
 
