@@ -336,8 +336,7 @@ RENAMED = {
     "checkpoint.contents.hyperparameters": "UNKNOWN=UNRECORDED",
     "checkpoint.experiment": "NOT_OPTIONS=checkpoint.settings:NOT_OPTIONS "
     "SHOWN=checkpoint.settings:SHOWN",
-    "checkpoint.snapshots": "RECORD=checkpoint.snapshots.snapshots:RECORD "
-    "Snapshots=checkpoint.snapshots.snapshots:Snapshots "
+    "checkpoint.snapshots": "Snapshots=checkpoint.snapshots.snapshots:Snapshots "
     "is_failure=checkpoint.snapshots.snapshots:is_failure",
     "checkpoint.writing.gather": "TAG=checkpoint.writing.transfers:TAG",
     # comm
