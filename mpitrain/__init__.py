@@ -123,13 +123,12 @@ __all__ = [
 ]
 
 _compat.install()
+importlib.import_module("mpitrain.runtime.first_import").begin()
 
 if not TYPE_CHECKING:  # or a type checker would accept any name
     def __getattr__(name):
         home = next((home for home, names in _HOMES.items() if name in names.split()), None)
         if home:
-            # Not at import: `import torch` loads this package in programs that do not use it.
-            importlib.import_module("mpitrain.runtime.worker_signals").install()
             globals()[name] = getattr(importlib.import_module(f"mpitrain.{home}"), name)
             return globals()[name]
         return _compat.moved_module(__name__, name)

@@ -34,9 +34,11 @@ def register() -> None:
     try:
         from mpitrain import config
         from mpitrain.backend import registration
+        from mpitrain.runtime import first_import
 
         if config.backend_wanted():
             registration.register_backend()
+        first_import.await_program()
     except Exception as error:  # it would fail `import torch`, as would a warning under -W error
         logging.getLogger(__name__).warning(
             "mpitrain: could not register the torch.distributed backend "

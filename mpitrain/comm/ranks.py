@@ -13,7 +13,7 @@ from typing import Any
 from mpitrain.comm import world
 from mpitrain.comm.alone import Alone
 from mpitrain.errors import ResultWarning, UsageError
-from mpitrain.runtime import launch, worker_signals
+from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import exit_record
 from mpitrain.utils.user_code import warn
 
@@ -29,7 +29,6 @@ def resolve(comm: Any, *, together: bool = False, if_alone: str = "") -> Any:
     together: None means torch's default group under every launcher.
     if_alone: What happens if None means one process of several, for the warning.
     """
-    worker_signals.install()  # every part that a stop concerns comes through here
     if comm is not None:
         return None if isinstance(comm, str) and comm == "self" else comm
     if world.is_initialized():

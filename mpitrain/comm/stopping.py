@@ -35,7 +35,6 @@ from mpitrain import config
 from mpitrain._compat import renamed_arguments
 from mpitrain.comm import ranks
 from mpitrain.executors.engine.control import LOOK_EVERY, count_save_requests, taken_save_requests
-from mpitrain.runtime import worker_signals
 from mpitrain.runtime.preemption import outcome, resumes, stop_flag
 from mpitrain.runtime.preemption.ending import SIGNALS, Ending
 
@@ -80,7 +79,6 @@ def should_stop(comm: Any = None) -> bool:
     key = ranks.resolve(comm, together=True) or StopMonitor  # None cannot be referenced weakly
     if key not in _monitors:
         _monitors[key] = StopMonitor(comm)
-        worker_signals.warn_of_earlier_workers()
     monitor = _monitors[key]
     stop = monitor.should_stop()
     if monitor.comm.size == 1 and monitor._ending._is_cell_over(stop):

@@ -14,15 +14,7 @@ from mpitrain.comm import device_backend as device_backends
 from mpitrain.comm import gloo_exit, roll_call, table
 from mpitrain.errors import Broken, Error, Timeout, UsageError
 from mpitrain.executors.watchdog import clocks, neighbours
-from mpitrain.runtime import (
-    cpu_binding,
-    exit_hooks,
-    handled,
-    launch,
-    mpi_lifecycle,
-    steps,
-    worker_signals,
-)
+from mpitrain.runtime import cpu_binding, exit_hooks, handled, launch, mpi_lifecycle, steps
 from mpitrain.runtime.preemption import signals
 from mpitrain.utils import rdma
 
@@ -105,7 +97,6 @@ def _start_device_backend(backend):
 def connect(comm=None, timeout=None):
     """Start MPI and return `comm`, default COMM_WORLD, once all its ranks are here. Collective."""
     global _in_use, _sound
-    worker_signals.install()
     MPI = launch.load_mpi(timeout=timeout, all_ranks=comm is None)
     if MPI.Is_finalized():
         raise UsageError("MPI.Finalize() has been called, and MPI cannot start again; call it last")

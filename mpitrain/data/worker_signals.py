@@ -14,11 +14,11 @@ Loader = TypeVar("Loader")
 def protect_workers(loader: Loader) -> Loader:
     """Let the workers of a custom `multiprocessing_context` survive a stop signal. Local.
 
-    Loaders that use fork, spawn or forkserver need no call: from the program's first use of
+    Loaders that use fork, spawn or forkserver need no call: once the program has imported
     mpitrain, their workers ignore SIGINT, SIGTERM, SIGUSR1 and SIGUSR2, and end with their rank.
 
     Other child processes, such as a dataset's `ffmpeg`, are not protected, nor is a forkserver that
-    started before the first use. torch's manager for the sharing strategy "file_system" is
+    started before that import. torch's manager for the sharing strategy "file_system" is
     protected if a worker starts it, and not if the rank does.
 
     Args:
@@ -32,7 +32,6 @@ def protect_workers(loader: Loader) -> Loader:
     """
     if not isinstance(loader, DataLoader):
         raise UsageError(f"loader={loader!r:.60}: pass the torch DataLoader, before you wrap it")
-    worker_signals.install()
     inner = getattr(loader, "base_dataloader", loader)  # Accelerate's wrapper
     kind = getattr(inner.multiprocessing_context, "Process", None)
     if isinstance(kind, type) and issubclass(kind, BaseProcess):

@@ -55,7 +55,7 @@ from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import NotInThisVersion, SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
-from mpitrain.runtime import launch, steps, worker_signals
+from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.checks import within_job
@@ -535,8 +535,7 @@ class MPITrainStrategy(DDPStrategy):
             self.method.load_state_dict(method_state)
 
     def process_dataloader(self, dataloader: object) -> object:
-        """Protect the workers, skip a resumed run's batches, and set an `mt.Sampler`'s epoch."""
-        worker_signals.install()
+        """Skip a resumed run's batches, and set an `mt.Sampler`'s epoch."""
         is_stateful = hasattr(dataloader, "state_dict") and hasattr(dataloader, "load_state_dict")
         trainer = self._trainer
         if not trainer.training:

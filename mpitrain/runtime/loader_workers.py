@@ -21,7 +21,7 @@ from multiprocessing import reduction
 from typing import Any
 
 from mpitrain.errors import UsageError
-from mpitrain.runtime import cleanup, exit_hooks, launch, mpi_lifecycle, worker_signals
+from mpitrain.runtime import cleanup, exit_hooks, launch, mpi_lifecycle
 from mpitrain.utils import rdma
 
 MAX_TEMP_DIR = 75  # bytes: a socket's path may have 107, and multiprocessing appends 32
@@ -42,7 +42,6 @@ def prepare(launch_name: str | None) -> None:
         multiprocessing.util.get_temp_dir()  # created once, and then cached
         tempfile.tempdir = temp_dir
     vars(reduction)["dump"] = _dump  # only spawn and forkserver call it
-    worker_signals.install()
     if hazard := rdma.fork_hazard():
         # Only the default: after set_start_method, the program's own call of it would fail.
         context: Any = multiprocessing.context

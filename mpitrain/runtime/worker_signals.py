@@ -24,11 +24,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing import context
 from multiprocessing.process import BaseProcess
-from pathlib import Path
 from typing import Any
 
 from mpitrain.utils import run_clock
-from mpitrain.utils.user_code import warn
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)  # that ask for a stop
 EXIT_SIGNAL = signal.SIGRTMIN  # a rank sends it instead of SIGTERM; no scheduler does
@@ -63,19 +61,6 @@ def protect_forkserver(start: bool) -> None:
         multiprocessing.set_forkserver_preload([module, *preloaded])
     if start:  # now, or it would inherit the signal mask that is meant for a worker
         server.ensure_running()
-
-
-def warn_of_earlier_workers() -> None:
-    """Warn if loader workers have started before `install`. Local."""
-    for child in multiprocessing.active_children():
-        with suppress(OSError):
-            is_worker = Path(f"/proc/{child.pid}/comm").read_text() == "pt_data_worker\n"
-            if is_worker and not hasattr(child, PROTECTED):
-                return warn(
-                    "a DataLoader's workers started before the first use of mpitrain, so a stop "
-                    "signal would end the job without a save: write `from mpitrain import "
-                    "should_stop` at the top of the program"
-                )
 
 
 # -- in the rank ---------------------------------------------------------------------------------

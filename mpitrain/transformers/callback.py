@@ -48,7 +48,7 @@ from mpitrain.comm.stopping import StopMonitor
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
-from mpitrain.runtime import launch, steps, worker_signals
+from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import resumes
 from mpitrain.runtime.preemption.lifecycle import REQUEUE
 from mpitrain.transformers import checkpoints, internals
@@ -98,7 +98,6 @@ class Callback(TrainerCallback):
 
     def _wrap_methods(self, trainer: Trainer) -> None:
         """Wrap the methods of Trainer for which no event comes at the right time."""
-        worker_signals.install()
         is_available(internals.RESUMING)  # say now, and not at the next start, that it is not
         require(internals.SAVING)
         wrappers: dict[str, Any] = {

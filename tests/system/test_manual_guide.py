@@ -189,12 +189,12 @@ def test_validation_on_two_ranks_is_that_of_one_process(validation, capsys):
 
 STOPS = f"""
 import contextlib
-for stop in 7, 24, 0:  # within an epoch, at its last batch, and never
+for stop_at in 7, 24, 0:  # within an epoch, at its last batch, and never
     with contextlib.suppress(SystemExit):
-        exec({VALIDATION.replace("mt.should_stop()", "step == stop")!r})
+        exec({VALIDATION.replace("mt.should_stop()", "step == stop_at")!r})
     checkpoints.close()
     best.close()
-    assert step == (stop or 60)
+    assert step == (stop_at or 60)
 """
 
 

@@ -17,11 +17,6 @@ from mpitrain.runtime import worker_signals
 FORKED = {"num_workers": 1, "multiprocessing_context": "fork"}
 
 
-@pytest.fixture(autouse=True)
-def first_use():
-    mt.Sampler(1, 1)
-
-
 def signal_worker(batch):
     subprocess.run(f"kill -TERM {os.getpid()}", shell=True, check=True)
     return batch
@@ -58,13 +53,19 @@ def test_protect_workers_takes_only_a_loader():
 
 
 @pytest.mark.long
-def test_workers_from_before_the_first_use_cause_a_warning_and_all_end_at_exit():
+def test_the_programs_import_protects_workers_and_that_of_torch_does_not():
     program = f"""
-import torch, mpitrain as mt
-early = iter(torch.utils.data.DataLoader(range(9), **{FORKED}))
-next(early)
-mt.should_stop()
-late = iter(torch.utils.data.DataLoader(range(9), **{FORKED}))
+import multiprocessing, torch
+def start():
+    before = set(multiprocessing.active_children())
+    loop = iter(torch.utils.data.DataLoader(range(9), **{FORKED}))
+    (worker,) = set(multiprocessing.active_children()) - before
+    print(hasattr(worker, "{worker_signals.PROTECTED}"))
+    return loop  # its worker must end at the exit
+early = start()
+import mpitrain.backend
+late = start()
+assert mpitrain.backend.register and mpitrain.__spec__.loader.get_code
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=100)
-    assert done.returncode == 0 and b"import should_stop` at the top" in done.stderr
+    assert (done.returncode, done.stdout.split()) == (0, [b"False", b"True"]), done.stderr

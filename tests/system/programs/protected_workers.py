@@ -48,7 +48,7 @@ def main(method):
         numbers += signal.SIGUSR1, signal.SIGUSR2
     for number in numbers:
         signal.signal(number, lambda *_: None)
-    from mpitrain import should_stop  # noqa: F401 - the first use
+    import mpitrain  # noqa: F401 - only from here on are workers protected
 
     loader = make_loader(method)
     batches = iter(loader)
