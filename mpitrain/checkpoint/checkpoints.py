@@ -4,6 +4,7 @@ import contextlib
 import importlib.util
 import os
 import time
+from functools import partial
 
 from mpitrain import trace
 from mpitrain.checkpoint import ranks
@@ -72,7 +73,7 @@ class Checkpoints:
     one read of a checkpoint for every `keep` saves.
 
     A run deletes only the checkpoints that it has saved, in this start or an earlier one, and those
-    of a directory that it has loaded from. Its first save moves any others to `other-run-*`.
+    of a directory that it has resumed from. Its first save moves any others to `other-run-*`.
 
     Args:
         directory: A directory that all ranks share. Created if missing.
@@ -107,9 +108,9 @@ class Checkpoints:
         progress is reported after MPITRAIN_WARN_AFTER, and fails the save after the timeout.
 
     Saving a diverged state:
-        NaN is refused in the optimizer's parameters, unless they are frozen and have no state, and
-        in the state of optimizers and methods. Without `optimizer`, and for modules in `state`,
-        all parameters that require gradients count. Buffers and infinities do not.
+        NaN is refused in the state of optimizers and methods, and in the parameters that require
+        gradients or have optimizer state, also of modules in `state`. A wholly frozen `model`
+        without an optimizer counts as trained. Buffers and infinities do not count.
 
     Types that are saved:
         Numbers, strings, enums, the standard containers and their subclasses keep their type.
@@ -165,7 +166,9 @@ class Checkpoints:
         as `amsgrad`, cannot be added. The learning rate continues like this:
 
         - A changed scheduler of torch is stepped from its start to the saved position.
-        - A changed function of `LambdaLR` applies, with or without `keep_settings`.
+        - A changed function of `LambdaLR` applies. A rate that was set by hand stays until
+          the scheduler's next step, unless `keep_settings=True`.
+        - A schedule that now ends before the saved position is a `Mismatch`.
         - A changed function of `MultiplicativeLR` continues from the saved rate. A warning
           names the rate that the whole new schedule would have reached.
         - Under `ReduceLROnPlateau`, the rate changes in proportion to the new initial rate.
@@ -210,6 +213,7 @@ class Checkpoints:
         self.mode = check_choice("mode", mode, MODES)
         self._comm = ranks.find(comm, together=local is not None)
         self._may_join = comm is None and local is None and isinstance(self._comm, Alone)
+        self._may_be_alone = False  # it has joined torchrun's ranks for a method that is not passed
         if mode == "collective":
             collective.refuse(self._comm)
         self._directory = Directory(directory)
@@ -226,6 +230,7 @@ class Checkpoints:
         self._lister = Lister()
         self.skipped = []
         self.waited = 0.0
+        self._gone_back_to = None  # the step that a resume has named, until the next save
         self._dropped = set()  # the parts that the program has set to False
         self._step = 0        # of the last load, save or snapshot
         self._has_written = False  # since the last load; step 0 does not count
@@ -291,10 +296,9 @@ class Checkpoints:
         if self._directory.read_only:
             self._choose_writers(required=True)
         labels = arguments.labels_of(parts)
-        on_root(self._comm, lambda: self._check_replaceable(file_name(step), labels), SaveFailed)
+        on_root(self._comm, lambda: self._begin_save(step, parts, labels), SaveFailed)
         if self._comm.rank == 0:
             resumes.note_checkpoints_save(self._directory.path, step, is_resume(parts))
-            self._claims.note_save(step)
         if not blocking and self._can_hand_over(parts["model"]):
             self._hand_over(step, parts, labels)
             return
@@ -320,6 +324,17 @@ class Checkpoints:
         self._prepare(parts)
         return {**parts, "state": methods.for_save(parts, self._comm.size),
                 "streams": self._streams, "differing": self._differing}
+
+    def _begin_save(self, step, parts, labels=None):
+        """Do rank 0's part before a save, or without `labels` before a first snapshot."""
+        self._claims.note_save(step, is_resume(parts))
+        if labels is None:
+            self._claims.check(file_name(step))
+        else:
+            self._check_replaceable(file_name(step), labels)
+        if self._gone_back_to is not None and not fence.is_superseded():
+            self._directory.go_back(self._gone_back_to, self._look_beyond(self._gone_back_to))
+            self._gone_back_to = None
 
     def _check_replaceable(self, name, labels):
         """Raise SaveFailed if this run has a checkpoint `name` with parts that are not `labels`."""
@@ -392,7 +407,7 @@ class Checkpoints:
     def _snapshot(self, step, parts):
         is_first = bool(step) and not self._has_written
         if is_first:  # later ones spare the file system
-            on_root(self._comm, lambda: self._claims.check(file_name(step)), SaveFailed)
+            on_root(self._comm, lambda: self._begin_save(step, parts), SaveFailed)
         try:
             path = self._snapshots.take(step, parts)
         except Diverged:
@@ -404,18 +419,14 @@ class Checkpoints:
         if self._snapshots.newest_step == step:  # it was not dropped
             if step < self._step:
                 self._finish()
-            if is_first and on_root(self._comm, lambda: self._take_over(step), SaveFailed):
+            clear_others = partial(self._claims.clear_others, file_name(step))
+            if is_first and on_root(self._comm, clear_others, SaveFailed):
                 self._snapshots.set_back(step)
             if step < self._step or is_first:
                 self._continue_at(step)
             self._step = step or self._step
         self._comm.note_step(step, saved=True)  # for the status page only
         return path
-
-    def _take_over(self, step):
-        """Move other runs' checkpoints aside for a first snapshot; return if there were any."""
-        self._claims.note_save(step)
-        return self._claims.clear_others(file_name(step))
 
     def add_stream(self, name, generator):
         """Include a random generator in later saves and loads. Local.
@@ -483,6 +494,8 @@ class Checkpoints:
             steps.note_loaded(index.step if index else 0)
         self._apply(index, parts, keep_settings)
         watch_optimizers(parts)
+        if is_resume(parts):
+            self._gone_back_to = step if index and index.step == step else None
         if self._comm.rank == 0:
             is_whole = is_resume(parts) or not index or "/documents/optimizer" not in index.datasets
             self._claims.end_load(index and index.step, is_resume(parts), is_whole, step)
@@ -603,8 +616,13 @@ class Checkpoints:
         self._claims.rank = ranks.own_rank()
         if self._may_join and ranks.torch_size() > 1 and ranks.need_all(parts):
             self._finish()
+            self._may_be_alone = not ranks.need_all(parts, omitted_methods=False)
+            if self._may_be_alone:
+                ranks.await_others(self._directory.path)
             self._comm, self._may_join = comm_of(), False
             self._choose_writers()
+        elif self._may_be_alone and not self._has_written:
+            ranks.await_others(self._directory.path)
         rank, size = in_job()
         if is_training and self._may_join and size > 1 and rank < 2 and not self._warned_of_alone:
             self._warned_of_alone = True
@@ -647,7 +665,9 @@ class Checkpoints:
     def _look_beyond(self, step):
         """Return the checkpoints above `step` that a load would prefer, the highest first."""
         beyond = [name for other, name in self._directory.checkpoints() if other > step]
-        ignored = self._directory.abandoned() | dict(self.skipped).keys() if beyond else ()
+        if not beyond:
+            return []
+        ignored = {*self._directory.abandoned(), *dict(self.skipped), *self._claims.protected()}
         return [name for name in beyond if name not in ignored]
 
     def _can_hand_over(self, model):

@@ -1,12 +1,20 @@
 """Decides when a checkpoint needs all ranks of torchrun, where `comm.ranks` finds only one."""
 
+import itertools
+import time
 from collections.abc import Mapping
 from typing import Any
 
 from mpitrain.checkpoint.contents import dtensors, methods, per_rank
 from mpitrain.comm import ranks
 from mpitrain.comm.process_group import comm_of
+from mpitrain.config import environment
+from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
+from mpitrain.utils import run_clock
+from mpitrain.utils.torch_compat import store_of
+
+_calls = itertools.count()  # of `await_others`
 
 
 def find(comm: Any, together: bool = False) -> Any:
@@ -32,8 +40,29 @@ def own_rank() -> int:
     return ranks.in_job()[0]
 
 
-def need_all(parts: Mapping[str, Any]) -> bool:
+def need_all(parts: Mapping[str, Any], omitted_methods: bool = True) -> bool:
     """Return whether these arguments of `save` or `load` cannot be handled by one rank."""
-    if dtensors.is_sharded(parts["model"]) or methods.need_other_ranks(parts, torch_size()):
+    if omitted_methods and methods.need_other_ranks(parts, torch_size()):
         return True
-    return any(map(per_rank.is_collective, parts["state"].values()))
+    is_collective = any(map(per_rank.is_collective, parts["state"].values()))
+    return is_collective or dtensors.is_sharded(parts["model"])
+
+
+def await_others(directory: str) -> None:
+    """Raise UsageError on rank 0 unless all ranks of torchrun make this call too.
+
+    A program in which rank 0 saves alone would otherwise wait until torch's timeout. Only rank 0
+    waits, so it may itself be late by any time.
+    """
+    group, seconds = ranks.default_group(), environment().warn_after
+    store, key = store_of(group), f"mpitrain checkpoint call {next(_calls)}"
+    store.add(key, 1)
+    deadline = run_clock.now() + seconds
+    while group.rank() == 0 and store.add(key, 0) < group.size():
+        if run_clock.now() > deadline:
+            raise UsageError(
+                f"rank 0 has waited {seconds:g} s for the other ranks at the checkpoints in "
+                f"{directory}. The model's compressor or synchronizer has state on each rank, so "
+                "call save() and load() on all ranks; or give comm='self' to do without that state"
+            )
+        time.sleep(0.01)

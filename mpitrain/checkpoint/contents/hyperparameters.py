@@ -7,7 +7,7 @@ object, a checkpoint records:
     saved  the current values of all settings whose first value is known
     start  the first values of those that have moved since
 
-A run that saved before any `load` has only "start", with the optimizer's default rate, and older
+A run that saved before any `load` has only "start", with the optimizer's defaults, and older
 releases have no record. Then torch's own records serve: `initial_lr`, `base_lrs`, and the settings
 of its schedulers, which are constant. Everything else is unknown.
 
@@ -37,17 +37,20 @@ from mpitrain.checkpoint.settings import (
     NO_RECORD,
     SettingVerdict,
     compare,
+    conceal,
     group_options,
     plain,
     summarize,
 )
 from mpitrain.checkpoint.storage.directory import LOG
+from mpitrain.errors import Mismatch
 from mpitrain.utils.optimizer_list import has_known_step, members_of
 from mpitrain.utils.torch_compat import chained_schedulers
 
 # Entries in the state of torch's schedulers that are not settings.
 PROGRESS = {"last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "_is_initial"}
 PROGRESS |= {"best", "num_bad_epochs", "cooldown_counter", "_get_lr_called_within_step"}
+LENGTHS = {"T_max", "total_steps"}  # after which the rate would rise again, or torch would raise
 # The constants that they store in a parameter group. We read "lr" from its "initial_lr".
 SCHEDULER_OPTIONS = {"lr", "max_lr", "min_lr", "max_momentum", "base_momentum"}
 UNRECORDED = (
@@ -150,6 +153,21 @@ def _undo_overrides(objects: list["Settings"], notes: Notes, only_edited: bool) 
         others = [settings for settings in with_same_groups if settings is not scheduler]
         if not only_edited or scheduler.kept or _has_new_rate(others):
             _set_rates(scheduler, others, notes)
+        elif all(other.is_optimizer for other in others):
+            _follow_edited_function(scheduler)
+
+
+def _follow_edited_function(scheduler: "Settings") -> None:
+    """Set the rates of a LambdaLR whose function no longer gives those that it has set last.
+
+    A function that still gives the first rates may read the position from a variable that the
+    program has not restored yet.
+    """
+    active = _active_scheduler(scheduler.item)
+    if type(active) is LambdaLR and _rates(scheduler.groups) == active.get_last_lr():
+        rates = _evaluate_lambdas(active)
+        if rates not in (active.get_last_lr(), scheduler.rates):
+            _assign_rates(scheduler.groups, rates)
 
 
 def _has_new_rate(optimizers: list["Settings"]) -> bool:
@@ -170,7 +188,7 @@ class Settings:
         self.is_first = item not in _first_loads
         state = self._read_state()
         self._current = _values(state)
-        self._default_rate = _plain(getattr(item, "defaults", {}).get("lr"))
+        self._defaults = _plain_defaults(item)
 
         this_load = FirstLoad(state=state, rates=_rates(self.groups), start=self._current)
         first_load = _first_loads.get(item, this_load)
@@ -193,8 +211,8 @@ class Settings:
     def record(self) -> Values:
         """What a checkpoint stores."""
         if self.is_first:
-            rates = [name for name in self._current if name.endswith(".lr")]
-            return {"start": dict.fromkeys(rates, self._default_rate)}
+            keys = {name: key for name, (_, key) in self._places.items() if key in self._defaults}
+            return {"start": {name: self._defaults[key] for name, key in keys.items()}}
         saved = {name: self._current[name] for name in self._start if name in self._current}
         moved = {name: self._start[name] for name in saved if self._start[name] != saved[name]}
         return {"start": moved, "saved": saved}
@@ -230,7 +248,9 @@ class Settings:
                 self.changed[name] = first_value
                 self._start[name] = first_value
             elif verdict is SettingVerdict.UNKNOWN:
-                LOG.info("%s%s has no record; the checkpoint has %r", self.label, name, saved)
+                LOG.info(
+                    "%s%s has no record; the checkpoint has %s", self.label, name, _shown(saved)
+                )
                 is_of_other_rank = name in record.get("saved", {})  # only rank 0 would be told
                 if self._only_the_program_sets(name, has_scheduler) and not is_of_other_rank:
                     self._assumed[name] = saved
@@ -265,15 +285,15 @@ class Settings:
         # The constants that a scheduler has stored in the loaded groups are their own record.
         if key in SCHEDULER_OPTIONS and "initial_lr" in self.groups[0]:
             return saved
-        # A run that saved before any load has recorded only its default rate.
-        if key == "lr" and program_value == self._default_rate:
-            return first_values.get(name, NO_RECORD)
         # A cyclic scheduler sets the momentum or the first beta, so these count as unchanged.
         if "max_momentum" in program_group:
             if key == "momentum":
                 return program_value
             if key == "betas":
                 return [program_value[0], *saved[1:]]
+        # A run that saved before any load has recorded only its defaults.
+        if program_value == self._defaults.get(key, NO_RECORD):
+            return first_values.get(name, NO_RECORD)
         return NO_RECORD
 
     def _only_the_program_sets(self, name: str, has_scheduler: bool) -> bool:
@@ -299,6 +319,19 @@ class Settings:
         if self.kept and not self.is_optimizer:
             self.item.load_state_dict(state)
 
+    def check_length(self) -> None:
+        """Raise Mismatch if an edit has made this schedule end before its loaded position."""
+        places = dict(_places(self._read_state())) if self.changed else {}
+        for name in self.changed:
+            owner, key = places[name]
+            if key in LENGTHS and owner[key] < owner.get("last_epoch", 0) <= self.changed[name]:
+                raise Mismatch(
+                    f"{self.label}{name} is {owner[key]}, but the checkpoint has taken "
+                    f"{owner['last_epoch']} of its {self.changed[name]} steps: give a longer "
+                    "schedule, or continue the saved one with keep_settings=False. The objects "
+                    "are already loaded"
+                )
+
     def _keep_rate(self, group: Values, rate: Any, replaced: Any, scheduled: bool) -> None:
         """Make `rate` the first rate of `group`, in place of `replaced`."""
         has_initial_rate = "initial_lr" in group
@@ -317,8 +350,8 @@ class Settings:
 
     def describe(self, saved: Values, note: str = "") -> list[str]:
         return [
-            f"{self.label}{name} is {_plain(self._program_value(name))!r:.60} in the program and "
-            f"{value!r:.60} in the checkpoint{note}"
+            f"{self.label}{name} is {_shown(_plain(self._program_value(name)))} in the program and "
+            f"{_shown(value)} in the checkpoint{note}"
             for name, value in saved.items()
             if not name.endswith(".base_lrs")  # it repeats the optimizer's rate
         ]
@@ -333,6 +366,7 @@ def _set_rates(scheduler: Settings, others: list[Settings], notes: Notes) -> Non
     """
     if isinstance(scheduler.item, ReduceLROnPlateau):
         return
+    scheduler.check_length()
     if not _can_replay(scheduler, others):
         notes[NOT_REPLAYED] += scheduler.describe(scheduler.kept)
         return
@@ -439,6 +473,15 @@ def _places(state: Any, prefix: str = "") -> Iterator[tuple[str, Place]]:
 
 def _values(state: Values) -> Values:
     return {name: _plain(owner[key]) for name, (owner, key) in _places(state)}
+
+
+def _plain_defaults(item: Any) -> Values:
+    return {key: _plain(value) for key, value in getattr(item, "defaults", {}).items()}
+
+
+def _shown(value: Any) -> str:
+    """Text may be a secret."""
+    return f"{conceal(value)!r:.60}"
 
 
 def _readable(value: Any) -> Any:

@@ -90,7 +90,7 @@ def collect(rank, size, parts):
     count = len(entries)
     stateful = {name: state_of(name, parts[name]) for name in STATEFUL if parts[name] is not None}
     documents["settings"] = encode(hyperparameters.record(parts), "/settings", own)
-    prefixes = trained.find_prefixes(parts)
+    prefixes = trained.find_prefixes(parts, weights)
     if rank == 0:
         for name, state in stateful.items():
             documents[name] = {"class": type(parts[name]).__name__,

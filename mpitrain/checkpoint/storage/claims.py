@@ -39,12 +39,14 @@ class Standing(NamedTuple):
     begun: int  # the size of the history when this job started
     earlier_starts: list[str]
     load: runs.Load | None  # from this directory
+    takes_over: bool  # False for an initial state, which may be saved before the load
+    disowned: int  # an offset in the history, before which no save is this run's
 
     @classmethod
     def of(cls, plain: list[Any]) -> "Standing":
         """Return the Standing that was sent as JSON."""
-        me, begun, earlier_starts, load = plain
-        return cls(Author(*me), begun, earlier_starts, load and runs.Load(*load))
+        me, begun, earlier_starts, load, *rest = plain
+        return cls(Author(*me), begun, earlier_starts, load and runs.Load(*load), *rest)
 
 
 class Claims:
@@ -66,7 +68,9 @@ class Claims:
         self._run = runs.of_job(self._job)
         self._begun = 0
         self._passed_over: list[Line] = []  # by the last load, as saves of other jobs
-        self._is_writing = False  # since `begin` or `release`; step 0 does not count
+        self._is_writing = False  # until `release`
+        self._takes_over = True
+        self._disowned = 0
         self._claimed: set[str] = set()  # in case the history cannot be written
         self._warned: set[int] = set()
         self._unlock: Callable[[], object] = lambda: None
@@ -79,8 +83,9 @@ class Claims:
             return self.given
         run, load = self._run, self._run.loads.get(self._real_path)
         named_step = load.named_step if load else None
-        me = Author(self._job, self.rank, self._by, run.start, run.home, self._restarts, named_step)
-        return Standing(me, self._begun, run.earlier_starts, load)
+        home = run.home and os.path.relpath(run.home, self._real_path)
+        me = Author(self._job, self.rank, self._by, run.start, home, self._restarts, named_step)
+        return Standing(me, self._begun, run.earlier_starts, load, self._takes_over, self._disowned)
 
     def record(self, event: str, name: str, **details: Any) -> None:
         """Add a line with this process as its author to the history."""
@@ -145,10 +150,25 @@ class Claims:
 
     # -- saving ----------------------------------------------------------------------------------
 
-    def note_save(self, step: int) -> None:
-        """Record that this process saves, by itself or through its writer."""
-        if step:  # a program may save its initial state in every start, before it loads
-            self._run.has_saved = self._is_writing = True
+    def note_save(self, step: int, resumable: bool) -> None:
+        """Record that this process saves, by itself or through its writer.
+
+        A program may save step 0 in every start, before it loads. That begins no run, unless it is
+        the weights alone of a run that has resumed, such as the best model after epoch 0.
+        """
+        self._takes_over = step > 0 or (
+            self._run.resumes and not resumable and not self._holds_optimizer()
+        )
+        if self._takes_over:
+            if not self._is_writing and self._run.counts_again(self._real_path, step):
+                self._history.refresh()  # this is the next run of a sweep that never loads
+                self._disowned = self._history.size
+            self._run.note_save(self._real_path, step, resumable)
+            self._is_writing = True
+
+    def _holds_optimizer(self) -> bool:
+        self._history.refresh()
+        return any("optimizer" in (line.parts or ()) for line in self._history.saves.values())
 
     def claim(self, name: str, temporary: str) -> None:
         """Make room for the complete checkpoint at `temporary` as `name`. Raises SaveFailed."""
@@ -172,12 +192,13 @@ class Claims:
         also_name: Move that one even if its job may be running.
         """
         others, running = self._classify()
-        moved = others - running if step_of(name) else set()
+        takes_over = self.standing.takes_over
+        moved = others - running if takes_over else set()
         if also_name and name in others | running:
             moved.add(name)
         if moved:
             folder = self._directory.move_aside(sorted(moved), aside.OTHER_RUN)
-            log = LOG.warning if step_of(name) else LOG.info
+            log = LOG.warning if takes_over else LOG.info
             log(
                 "%s held checkpoints that this run has neither saved nor loaded; they are moved "
                 "to %s",
@@ -188,9 +209,10 @@ class Claims:
 
     def begins_run(self, others: list[str]) -> bool:
         """Return whether a new checkpoint continues none of the directory's `others`."""
-        me, _, _, load = self.standing
-        has_loaded = load is not None and load.step > 0
-        return not (has_loaded or me.start in self._history.starts or any(map(self.owns, others)))
+        load = self.standing.load
+        if not self.standing.takes_over or (load is not None and load.step > 0):
+            return False
+        return not any(step_of(name) and self.owns(name) for name in others)
 
     def _is_passed_milestone(self, name: str) -> bool:
         """Return whether `name` is pinned, and the run has gone back to before it."""
@@ -205,14 +227,16 @@ class Claims:
 
     def owns(self, name: str) -> bool:
         """Return whether this run has saved `name`, or has resumed from its directory since."""
-        me, _, earlier_starts, load = self.standing
+        me, _, earlier_starts, load, _, disowned = self.standing
         line = self._history.saves.get(name)
         if line is None:
             return load is not None or name in self._claimed
         author = line.author
         if load is not None and (line.offset < load.offset or author.job == me.job):
             return True
-        if author.start == me.start or author.start in earlier_starts:
+        if author.start == me.start:
+            return line.offset >= disowned
+        if author.start in earlier_starts and author.home in (me.home, ""):
             return True
         if author.home == me.home and me.is_restart_of(author):
             return True
@@ -257,7 +281,7 @@ class Claims:
         self._passed_over = []
         if not self._is_writing:
             self._begun = self._history.size
-        me, _, _, load = self.standing
+        me, load = self.standing.me, self.standing.load
         if step is None:
             later = own_saves.saved_by_others_since(self._directory, me, self._is_writing)
             self._passed_over = sorted(self._history.saves[name] for name in later)

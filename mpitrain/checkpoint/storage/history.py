@@ -31,7 +31,7 @@ class Author(NamedTuple):
     rank: int
     by: str  # for messages
     start: str  # see `runs.Lineage`
-    home: str
+    home: str  # relative to this directory; '' if it has loaded nothing
     restarts: dict[str, int]  # see `launch.restart_counts`
     named_step: int | None  # that it has asked `load` for
 

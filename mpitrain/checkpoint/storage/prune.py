@@ -136,7 +136,7 @@ class Pruner:
             self._pin_milestones(step)
             details["keep"] = self.retention.keep
             others = [other for _, other in self.directory.checkpoints() if other != name]
-            details["first"] = bool(step and self._claims and self._claims.begins_run(others))
+            details["first"] = bool(self._claims and self._claims.begins_run(others))
         (self._claims or self.directory).record("saved", name, **details)
         if fence.is_superseded():
             return

@@ -4,11 +4,15 @@ A run is a chain of starts. Its *home* is the directory from which it resumes, a
 lists the earlier starts. So in any other directory, such as that of the best model, a checkpoint
 belongs to the run if one of those starts has saved it.
 
-One process may train several runs. Once it has saved, a resume from another directory, or from an
-empty one, begins the next.
+A load of the weights alone is a resume only in a program that has no other state. Otherwise it
+reads a teacher, a baseline or a pretrained model, and gives no right to delete anything.
+
+One process may train several runs. Once it has saved, the next one begins with a resume from
+another run's directory or from an empty one.
 """
 
 import os
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -24,14 +28,25 @@ class Load(NamedTuple):
 
 @dataclass
 class Lineage:
-    """This process's part in a run. Directories are real paths."""
+    """This process's part in a run. Directories are real paths.
+
+    Attributes:
+        loads: Of the directories whose checkpoints it continues.
+        saved_steps: The last one in each directory, since the last load.
+    """
 
     start: str = field(default_factory=lambda: os.urandom(8).hex())
     home: str = ""
     earlier_starts: list[str] = field(default_factory=list)
     loads: dict[str, Load] = field(default_factory=dict)
-    has_saved: bool = False
+    saved_steps: dict[str, int] = field(default_factory=dict)
+    _has_saved: bool = False
     _is_new: bool = False  # its home was empty
+
+    @property
+    def resumes(self) -> bool:
+        """Whether it has asked its home for more than weights."""
+        return self.home in self.loads and self.loads[self.home].resumes
 
     def note_load(self, directory: str, load: Load, starts: list[str] | None, whole: bool) -> None:
         """Record a load, and decide whether `directory` becomes the home.
@@ -40,28 +55,42 @@ class Lineage:
             starts: Those that have saved in `directory`; None if it has no checkpoint.
             whole: Whether the checkpoint has no optimizer that the load leaves out.
         """
-        is_empty = starts is None
-        if whole and self._may_move_home(load.resumes, is_empty):
-            if self.has_saved and (is_empty or directory != self.home):
+        if not load.resumes and (self.resumes or not whole):
+            return
+        self.saved_steps.clear()
+        if self._moves_home(load.resumes, starts):
+            if self._has_saved and (starts is None or directory != self.home):
                 self._begin_next()
-            self.home, self.earlier_starts, self._is_new = directory, starts or [], is_empty
-        earlier = self.loads.get(directory)
-        if load.resumes or earlier is None or not earlier.resumes:
-            self.loads[directory] = load
+            self.home, self.earlier_starts, self._is_new = directory, starts or [], starts is None
+        if load.resumes:
+            self.loads = {path: each for path, each in self.loads.items() if each.resumes}
+        self.loads[directory] = load
 
-    def _may_move_home(self, resumes: bool, is_empty: bool) -> bool:
-        home = self.loads.get(self.home)
-        if home is not None and home.resumes != resumes:
-            return resumes  # a load of weights counts only in a program that resumes no more
-        if is_empty:
+    def _moves_home(self, resumes: bool, starts: Collection[str] | None) -> bool:
+        if starts is None or not self.home or (resumes and not self.resumes):
             return True
-        if self.has_saved:
-            return resumes
+        if self._has_saved:  # it may go back to its own best checkpoint
+            return resumes and {self.start, *self.earlier_starts}.isdisjoint(starts)
         return not self._is_new  # a new run may begin with the state of another
 
+    def counts_again(self, directory: str, step: int) -> bool:
+        """Return whether `step` is below the last one there, with no load that explains it."""
+        return directory not in self.loads and 0 < step < self.saved_steps.get(directory, 0)
+
+    def note_save(self, directory: str, step: int, resumable: bool) -> None:
+        """Record a save. resumable: whether it holds more than weights."""
+        load = self.loads.get(directory)
+        is_first = directory not in self.saved_steps
+        restarts_count = load is not None and is_first and step < load.step
+        if (resumable or restarts_count) and not self.resumes:  # its loads were no resumes
+            self.home, self.earlier_starts, self.loads = "", [], {}
+        self.saved_steps[directory] = step
+        self._has_saved = True
+
     def _begin_next(self) -> None:
-        self.start, self.has_saved = os.urandom(8).hex(), False
+        self.start, self.earlier_starts, self._has_saved = os.urandom(8).hex(), [], False
         self.loads = {path: load for path, load in self.loads.items() if load.resumes}
+        self.saved_steps.clear()
 
 
 _runs: dict[int, Lineage] = {}

@@ -71,7 +71,26 @@ def as_state(parts):
     return {"state": {"critic": parts["model"], "its optimizer": parts["optimizer"]}}
 
 
+def frozen_copy(parts):
+    return {"model": parts["model"].requires_grad_(False)}
+
+
+def renamed(parts):
+    def rename(module, state, *_):
+        state["offset"] = state.pop("bias")
+
+    parts["model"].register_state_dict_post_hook(rename)
+    return parts
+
+
+def with_another_optimizer(parts):
+    return parts | {"optimizer": torch.optim.SGD([parts["model"].weight])}
+
+
 SPOILED = {
+    "frozen copy": (lambda parts: parts["model"].bias, frozen_copy),
+    "renamed": (lambda parts: parts["model"].bias, renamed),
+    "optimizer not passed": (lambda parts: parts["model"].bias, with_another_optimizer),
     "momentum": (momentum, dict),
     "weights alone": (lambda parts: parts["model"].bias, lambda parts: {"model": parts["model"]}),
     "frozen for this step": (lambda parts: parts["model"].bias.requires_grad_(False), dict),
@@ -85,7 +104,7 @@ def test_nan_on_one_rank_is_found_wherever_training_keeps_it(tmp_path, case):
     def program(comm):
         tensor_of, arguments_of = SPOILED[case]
         tensor = tensor_of(parts := trained())
-        if comm.rank == 1:
+        if comm.rank == 1 or case == "renamed":  # such a tensor is saved like a buffer
             spoil(tensor)
         with pytest.raises(Diverged):
             Checkpoints(tmp_path, comm=comm).save(1, **arguments_of(parts))
@@ -99,7 +118,6 @@ def test_nan_that_is_not_trained_and_infinity_are_saved(tmp_path, capsys):
     model = parts["model"]
     model.register_buffer("unseen", nan.clone())
     model.frozen = torch.nn.Parameter(nan.clone(), requires_grad=False)
-    model.unused = torch.nn.Parameter(nan.clone())
     parts["optimizer"].add_param_group({"params": [model.frozen]})
     model.bias.data.fill_(-torch.inf)
     momentum(parts).fill_(torch.inf)

@@ -112,17 +112,40 @@ def test_a_rate_that_was_set_by_hand_stays_in_an_unchanged_program(store):
     assert Program("function").run(store, 1)[0] == 0.5
 
 
-def test_a_setting_without_a_record_stays_as_it_was_saved(store, caplog):
-    store.save(1, **Program("constant").parts)  # without a load
-    assert Program("constant", weight_decay=0.5).run(store, 1)[2] == 0.01 and not caplog.messages
+def test_after_a_start_without_a_load_only_edited_defaults_apply(store, caplog):
+    store.save(1, **Program("constant").parts)
+    edited = Program("constant", weight_decay=0.5)
+    edited.optimizer.param_groups[0]["betas"] = 0.1, 0.2  # training might have moved these
+    assert edited.run(store, 1) == [0.1, 0.9, 0.5] and not caplog.messages
+
+
+def test_a_function_that_reads_the_programs_own_step_is_not_taken_for_an_edit(store):
+    def start():
+        program, position = Program("constant"), [0]
+        scheduler = schedulers.LambdaLR(program.optimizer, lambda _: 0.5 ** position[0])
+        return program.parts | {"scheduler": scheduler}, position
+
+    (parts, position), (resumed, _) = start(), start()
+    store.load(**parts)
+    position[0] = 1
+    parts["optimizer"].step(), parts["scheduler"].step()
+    store.save(1, **parts)
+    store.load(**resumed)
+    assert resumed["optimizer"].param_groups[0]["lr"] == 0.05
+
+
+@pytest.mark.parametrize("kind", ["cosine", "cycle"])
+def test_a_schedule_that_has_become_too_short_is_refused(store, kind):
+    Program(kind).run(store, 6)
+    with pytest.raises(mt.errors.Mismatch, match="has taken 6 of its . steps"):
+        store.load(**Program(kind, 4).parts)
 
 
 @pytest.mark.parametrize("kind", [kind for kind in SCHEDULES if kind not in ("own", "by hand")])
 @pytest.mark.parametrize("change", [{"length": 20}, {"lr": 0.01, "weight_decay": 0.5}])
 def test_edited_settings_continue_as_if_the_run_had_begun_with_them(store, caplog, kind, change):
     Program(kind).run(store, 5)
-    is_unprovable = "function" in kind and "length" in change  # the state dict does not show it
-    used = Program(kind, **change).run(store, 1, keep_settings=is_unprovable or None)
+    used = Program(kind, **change).run(store, 1)
     used += Program(kind, **change).run(store, 2)
     (plain := Program(kind, **change)).train(5)
     assert used == pytest.approx(plain.train(3), rel=1e-12)

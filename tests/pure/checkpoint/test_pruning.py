@@ -69,6 +69,7 @@ def test_damage_behind_the_newest_keeps_the_older_sound_one(tmp_path):
 def test_a_run_that_goes_back_keeps_its_later_steps_until_it_passes_them(tmp_path):
     for step in (1000, 2000, 3000):
         saved(tmp_path, Run(), step)
+    Checkpoints(tmp_path).load(**Run().parts())
     for step in (100, 200, 300, 400):
         saved(tmp_path, Run(), step, keep=2)
     assert steps_in(tmp_path) == [300, 400, 1000, 2000, 3000]

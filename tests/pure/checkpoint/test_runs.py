@@ -86,6 +86,38 @@ def test_the_best_models_of_another_run_move_aside(start, case):
     assert not list(Path("best").glob("*.pin"))
 
 
+@pytest.mark.parametrize("source", ["best", "mine"])
+def test_a_fine_tuning_deletes_nothing_of_the_run_whose_weights_it_loads(start, source):
+    train("mine", 10, 20)
+    start()
+    load(source, WEIGHTS)
+    save("mine", 30, 40, 50, parts=PARTS)
+    assert aside("mine") == [[10, 20]]
+
+
+def test_a_new_run_may_read_the_old_best_model_and_have_its_own_at_step_0(start):
+    train("mine", 10, 20)
+    start()
+    load("second"), load("best", WEIGHTS)
+    save("best", 0)
+    assert aside("best") == [[10, 20]] and load("best", WEIGHTS, required=True) == 0
+
+
+def test_runs_that_never_load_are_told_apart_within_a_process(start):
+    for home in ("first", "second"):
+        for step in (10, 20, 30):
+            save(home, step, parts=PARTS), save("best", step, keep=2)
+    assert aside("best") == [[20, 30]] and not aside("second")
+
+
+def test_a_run_that_returns_to_its_best_checkpoint_stays_the_same_run(start):
+    train("mine", 10)
+    save("full best", 10, parts=PARTS)
+    load("full best")
+    save("best", 20), save("mine", 20, parts=PARTS)
+    assert not aside("best") and not aside("mine")
+
+
 def test_two_fine_tunings_of_one_model_are_two_runs(start):
     train("pretrained", 5)
     for step in (1, 2):
@@ -203,6 +235,23 @@ def test_a_job_goes_back_to_a_named_step_once_and_keeps_the_milestones(start):
         save("mine", step, parts=PARTS, keep=None)
     assert loaded == [10, 12, 20] and aside("mine", "rollback") == [[20]]
     assert load("mine", WEIGHTS, step=10) == 10 and load("mine") == 22
+
+
+def test_the_steps_after_a_named_one_are_pruned_first(start):
+    save("mine", 60, 70, 75, parts=PARTS)
+    with Checkpoints("mine") as checkpoints:
+        checkpoints.load(**PARTS, step=60)
+        checkpoints.save(80, **PARTS), checkpoints.save(90, **PARTS)
+    assert 60 in steps_in("mine") and 70 not in steps_in("mine")
+
+
+def test_a_short_run_does_not_hide_the_checkpoints_of_a_running_job(start):
+    with Checkpoints("mine") as running:
+        running.save(1000, **WEIGHTS)
+        start()
+        save("mine", 10)
+    start()
+    assert load("mine", WEIGHTS) == 1000
 
 
 def test_a_load_names_what_is_missing_and_leaves_no_directory(start):

@@ -1,5 +1,6 @@
 """Under torchrun, one or all ranks save a ZeroRedundancyOptimizer alone. The oracle is Adam."""
 
+import os
 import warnings
 from datetime import timedelta
 from zlib import crc32
@@ -69,6 +70,19 @@ def check_late_rank():
                 checkpoints.save(step, model, optimizers[0])
 
 
+def check_method_needs_all_ranks():
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
+    optimizer = Adam(model.parameters())
+    mt.register_compression(model, "top_k")
+    checkpoints = mt.Checkpoints("method")
+    checkpoints.load(model, optimizer)
+    os.environ["MPITRAIN_WARN_AFTER"] = "0.1"
+    if rank == 0:
+        with pytest.raises(mt.errors.UsageError, match=r"call save\(\) and load\(\) on all ranks"):
+            checkpoints.save(1, model, optimizer)
+    del os.environ["MPITRAIN_WARN_AFTER"]
+
+
 dist.init_process_group("gloo", timeout=timedelta(seconds=60))
 rank = dist.get_rank()
 assert not check("first", [0], to=0)
@@ -77,5 +91,6 @@ assert not check("all", [0, 1])
 assert not check("all-stale", [0, 1], to=0, stale=True)
 assert not check("second", [1], to=1, in_state=True)
 assert check("stale", [0], to=0, stale=True).count("older than the weights") == (rank == 0)
+check_method_needs_all_ranks()
 assert not mt.should_stop()
 dist.destroy_process_group()
