@@ -160,7 +160,7 @@ uint32_t mt_crc32_by(int64_t number, uint32_t crc, const void *data, int64_t nby
 struct nan_probe {
     uint64_t magnitude;  /* all bits but the sign */
     uint64_t excess;     /* `magnitude` less the bits of infinity */
-    uint64_t found;      /* not 0 once a NaN was seen */
+    uint64_t found;      /* not 0 once a NaN was seen; threads may share it */
 };
 
 static inline __attribute__((always_inline))
@@ -176,9 +176,11 @@ void probe_words(struct nan_probe *probe, const uint8_t *data, int64_t nbytes)
     for (; nbytes > 0; data += 8, nbytes -= 8) {
         word = 0;
         memcpy(&word, data, (size_t)(nbytes < 8 ? nbytes : 8));
-        probe->found |= ((word & magnitude) + excess) & ~magnitude;
+        seen[0] |= (word & magnitude) + excess;
     }
-    for (int k = 0; k < 32; k++) probe->found |= seen[k] & ~magnitude;
+    word = 0;
+    for (int k = 0; k < 32; k++) word |= seen[k];
+    if (word & ~magnitude) __atomic_store_n(&probe->found, 1, __ATOMIC_RELAXED);
 }
 
 #if defined(__x86_64__)

@@ -10,42 +10,40 @@ import os
 import threading
 import zlib
 from ctypes import c_int, c_int64, c_uint64, c_void_p
-from functools import cache, partial
+from functools import cache
 
 from mpitrain.checkpoint.format.dtypes import NAN_ABOVE
 from mpitrain.checkpoint.storage import files
 from mpitrain.utils.native import load_library
 
 ROOM = 1 << 18  # bytes read at a time when only their sum is wanted: they stay in cache
+Struct = c_uint64 * 3
 _mine = threading.local()
 passes = 0  # calls of `sums` and `sums_of_file`: by them a writer process shows its progress
 
 
 class NanProbe:
-    """Remembers whether the bytes that it was shown hold a NaN of this dtype; for any threads."""
+    """Remembers whether the bytes that it was shown hold a NaN of this dtype; for any threads.
+
+    Attributes:
+        struct: a `struct nan_probe` of native/bulk.c, or None for a type without NaN.
+    """
 
     def __init__(self, dtype):
-        self.found = False
         self._width, self._largest = NAN_ABOVE.get(dtype, (0, 0))
+        self.struct = Struct(*_constants(self._width, self._largest)) if self._width else None
+
+    @property
+    def found(self):
+        return self.struct is not None and self.struct[2] != 0
 
     def scan(self, data):
         """Search a buffer of whole elements, where no checksum is wanted."""
         view = memoryview(data)
         if native() is None or view.readonly or not len(view):
             self._scan_with_numpy(view)
-        else:
-            self.call(lambda probe: probe and native().mt_probe(probe, address(view), len(view)))
-
-    def call(self, function):
-        """Return function(a new `struct nan_probe`, or None for a type without NaN)."""
-        if not self._width:
-            return function(None)
-        magnitude, repeat = (1 << 8 * self._width - 1) - 1, (2**64 - 1) // (256**self._width - 1)
-        probe = (c_uint64 * 3)(magnitude * repeat, (magnitude - self._largest) * repeat, 0)
-        result = function(probe)
-        if probe[2]:
-            self.found = True
-        return result
+        elif self.struct is not None:
+            native().mt_probe(self.struct, address(view), len(view))
 
     def _scan_with_numpy(self, view):
         if self._width and (count := len(view) // self._width):
@@ -55,7 +53,13 @@ class NanProbe:
                                   for kind in "iu")
             sign = 1 << 8 * self._width - 1
             if int(positive) > self._largest or int(negative) > sign + self._largest:
-                self.found = True
+                self.struct[2] = 1
+
+
+@cache
+def _constants(width, largest):
+    magnitude, repeat = (1 << 8 * width - 1) - 1, (2**64 - 1) // (256**width - 1)
+    return magnitude * repeat, (magnitude - largest) * repeat
 
 
 NO_PROBE = NanProbe("uint8")
@@ -77,7 +81,7 @@ def sums(data, block, into=None, probe=NO_PROBE):
         return [_sum(view[at:at + block], probe) for at in range(0, len(view), block)]
     out = (ctypes.c_uint32 * -(-len(view) // block))()
     target = None if into is None else address(into)
-    probe.call(partial(library.mt_sums, address(view), len(view), block, out, target))
+    library.mt_sums(address(view), len(view), block, out, target, probe.struct)
     return list(out)
 
 
@@ -103,8 +107,8 @@ def sums_of_file(descriptor, offset, nbytes, block, probe=NO_PROBE):
             found.append(_sum(part, probe))
         return found
     out = (ctypes.c_uint32 * -(-nbytes // block))()
-    got = probe.call(partial(library.mt_sums_of_file, descriptor, offset, nbytes, block, out,
-                             address(room), ROOM))
+    got = library.mt_sums_of_file(descriptor, offset, nbytes, block, out, address(room), ROOM,
+                                  probe.struct)
     if got < 0:
         raise OSError(-got, os.strerror(-got))
     if got < nbytes:

@@ -21,7 +21,6 @@ from mpitrain.checkpoint.format.layout import (
     VERSION,
 )
 from mpitrain.checkpoint.reading.read_errors import DAMAGE, error_number
-from mpitrain.checkpoint.storage import files
 from mpitrain.errors import Damaged, Mismatch
 
 NUMBERS = ("format_version", "min_reader", "step", "world_size", "block_bytes", "shards")
@@ -86,20 +85,23 @@ class _QuietFile(io.FileIO):
     error = None
 
     def write(self, data):
-        start, nbytes = self.tell(), len(data)
-        self._try(files.write_at, self.fileno(), data, start)
-        self.seek(start + nbytes)
-        return nbytes
+        try:
+            written = super().write(data)
+            while written < len(data):  # the next write says why
+                written += super().write(memoryview(data)[written:])
+        except OSError as error:
+            self._keep(error)
+        return len(data)
 
     def truncate(self, size):
-        self._try(super().truncate, size)
+        try:
+            super().truncate(size)
+        except OSError as error:
+            self._keep(error)
         return size
 
-    def _try(self, function, *arguments):
-        try:
-            function(*arguments)
-        except OSError as error:
-            self.error = self.error or error.with_traceback(None)  # it must not keep HDF5's buffer
+    def _keep(self, error):
+        self.error = self.error or error.with_traceback(None)  # which holds HDF5's buffer
 
 
 class _Maker:
