@@ -3,6 +3,7 @@
 A rank that saves in a `finally` block waits for ranks that still train. The job then ends with a
 `Disagreement` or a `Timeout`, often before that rank has printed its exception. So the exception
 lies in the run directory while such a call lasts, and the launcher reads it if the job fails.
+In gloo or NCCL the wait may last until their timeout, so the rank also prints it after a while.
 """
 
 import contextlib
@@ -13,9 +14,10 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar, cast
 
-from mpitrain import errors
+from mpitrain import config, errors
 from mpitrain.runtime import launch, records
 from mpitrain.runtime.preemption import outcome
+from mpitrain.utils.log import write_line
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 CONSEQUENCES = (errors.Disagreement, errors.Timeout, errors.PeerFailed, errors.Broken)
@@ -39,10 +41,36 @@ def noting(function: Function) -> Function:
     def call(*args: Any, **kwargs: Any) -> Any:
         if _note.is_open or (sys.exc_info()[1] is None and not _note.is_written):
             return function(*args, **kwargs)
-        with _note:
+        with _note, _telling_if_slow(sys.exc_info()[1]):
             return function(*args, **kwargs)
 
     return cast(Function, call)
+
+
+@contextlib.contextmanager
+def _telling_if_slow(error: BaseException | None) -> Iterator[None]:
+    """Print `error` if the block lasts longer than MPITRAIN_WARN_AFTER."""
+    if error is None or not _is_own_failure(error):
+        yield
+        return
+    seconds = config.environment().warn_after
+    rank = launch.torch_variables().get("RANK", launch.identity().rank)
+
+    def tell() -> None:
+        trace = "".join(traceback.format_exception(error)).rstrip()
+        write_line(
+            f"mpitrain: rank {rank} has been saving or synchronizing for {seconds:g} s, and "
+            f"may be the only one to do so. It is handling this exception:\n{trace}"
+        )
+
+    timer = threading.Timer(seconds, tell)
+    timer.daemon = True
+    with contextlib.suppress(RuntimeError):  # no more threads may be made
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def note(error: BaseException | None) -> None:

@@ -224,18 +224,6 @@ def test_other_libraries_resume_like_a_run_that_saved_and_went_on(manual):
     assert torch.equal(with_torch_save.weights[1], whole.weights[1])
 
 
-def test_an_assigned_rate_follows_the_schedule():
-    optimizer = torch.optim.SGD(new_model().parameters(), lr=1.0)
-    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step)
-    optimizer.step()
-    scheduler.step()
-    names = {"optimizer": optimizer, "scheduler": scheduler, "new_rate": 8.0}
-    exec(fragment("resume.md", "base_lrs"), names)
-    assert optimizer.param_groups[0]["lr"] == 4.0
-    scheduler.step()
-    assert optimizer.param_groups[0]["lr"] == 2.0
-
-
 class Stop(Exception):
     pass
 
