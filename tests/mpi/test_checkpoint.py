@@ -214,7 +214,7 @@ def test_one_ranks_failure_is_every_ranks(comm, shared_path, monkeypatch, operat
         checkpoints.save(2, model=model)
     monkeypatch.undo()
     where = f"rank {last} of {comm.size}: " if comm.size > 1 else ""
-    assert str(error.value) == f"{where}no space left on device"
+    assert str(error.value).startswith(f"{where}no space left on device; the save has failed")
     comm.barrier()
     assert sorted(os.listdir(shared_path)) == ["history.jsonl", "latest", "step-00000001.h5"]
     assert checkpoints.save(2, model=model).endswith("step-00000002.h5")
