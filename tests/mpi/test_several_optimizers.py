@@ -180,7 +180,7 @@ def test_zero_resumes_as_a_plain_optimizer_and_back(comm, shared_path, in_state)
         model = network("ddp")
         optimizer = ZeroRedundancyOptimizer(model.parameters(), AdamW, lr=0.01)
         if last == 4 and not in_state:
-            optimizer = AdamW(model.parameters())
+            optimizer = AdamW(model.parameters(), 0.01)
         parts = {"state": {"zero": optimizer}} if in_state else {"optimizer": optimizer}
         with mt.Checkpoints(shared_path) as checkpoints:
             assert checkpoints.load(model, **parts) == last - 2
