@@ -6,6 +6,7 @@ has programs in the manner of public ones, after the few edits that mpitrain nee
 """
 
 import io
+import itertools
 import os
 import re
 import signal
@@ -37,6 +38,7 @@ os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the references run on the CPU
 os.environ["HYDRA_FULL_ERROR"] = "1"  # or an error would look like the exit after a stop
 comm = mt.init()
 EPOCH = 512 // 16 // comm.size  # steps
+HOOKS = itertools.count()
 
 
 class Crash(Exception):
@@ -153,10 +155,11 @@ train("""
 
 
 def saving_hook(step):
+    """Each run saves under a name of its own, or it would move an earlier one's file aside."""
     return f"""def on_train_batch_end(self, *_):
         globals()["trainer"] = self.trainer
         if self.global_step == {step}:
-            self.trainer.save_checkpoint("runs/unused.ckpt")
+            self.trainer.save_checkpoint("runs/unused-{next(HOOKS)}.ckpt")
 
     def training_step"""
 
