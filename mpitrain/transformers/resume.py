@@ -150,10 +150,11 @@ def _append_start(run: _RequestedRun, found: list[Saved]) -> None:
 
 def _check_not_displaced(run: _RequestedRun, found: list[Saved]) -> None:
     """Raise Mismatch if this restarts a job whose checkpoints another job has moved aside."""
-    counts = run.record["restarts"]
-    if not any(counts.values()) or not found:
+    # Two jobs may share an id that has not restarted, such as torchrun's default one.
+    restarted = {job for job, count in run.record["restarts"].items() if count}
+    if not restarted or not found:
         return
-    if counts.keys() & found[0].record.get("restarts", {}).keys():  # the newest is this job's
+    if restarted & found[0].record.get("restarts", {}).keys():  # the newest is this job's
         return
     for folder in (run.output_dir / FOLDER).glob(f"{aside.OTHER_RUN}-*"):
         if any(_is_of_this_call(saved, run) for saved in checkpoints.find_all(folder, quiet=True)):

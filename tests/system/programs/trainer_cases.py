@@ -620,6 +620,7 @@ def a_run_deletes_only_its_own_checkpoints():
     assert contents("taken") == before
     train(make("taken", save_total_limit=1, seed=1, **options), **new)
     (folder,) = (FOLDER / "taken" / "_mpitrain").glob("other-run-*")
+    before.pop(experiment.RESTART, None)  # it is written under torchrun, and holds no result
     assert contents(folder) == {name: x for name, x in before.items() if "_mpitrain" not in name}
     assert checkpoints_in("taken") == ["checkpoint-2"]
 
