@@ -46,7 +46,7 @@ SECTIONS = {  # names below `mpitrain`
     "GTopK RandomK Threshold DGC ScaleCom PowerSGD compressors.exchange.two_step",
     "Synchronizers": "LeanDiLoCo OneBitDiLoCo LocalSGD DiLoCo SparseLoCo CoCoD EASGD Gossip "
     "Stale SSP Backup ASP MajorityVote OneBitAdam LASG",
-    "Errors": "errors",
+    "Errors": "allow errors",
 }
 RETURNED = {"Communicator", "Work", "Bound", "Traffic", "DDPState", "FSDPState"}  # not constructed
 INTERNAL = re.compile(  # members that only mpitrain calls

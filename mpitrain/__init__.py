@@ -78,6 +78,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
         SparseLoCo,
         Stale,
     )
+    from mpitrain.utils.refusals import allow
 
 # module: the public names that it defines
 _HOMES = {
@@ -106,6 +107,7 @@ _HOMES = {
     "shared_run.run": "SharedRun",
     "synchronizers": "ASP EASGD LASG SSP Backup CoCoD DiLoCo Gossip LocalSGD SparseLoCo Stale "
                      "MajorityVote OneBitAdam OneBitDiLoCo LeanDiLoCo",
+    "utils.refusals": "allow",
 }
 
 __all__ = [
@@ -118,7 +120,7 @@ __all__ = [
     "DDPState", "FSDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "LAMB", "LARS", "SharedRun",
     "LASG", "FastSGD", "SparseLoCo", "average_parameters", "protect_workers", "Int1",
-    "OneBitDiLoCo", "LeanDiLoCo",
+    "OneBitDiLoCo", "LeanDiLoCo", "allow",
     "note_step", "record", "should_save", "should_stop", "shutdown", "errors", "__version__",
 ]
 

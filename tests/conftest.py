@@ -20,6 +20,8 @@ from pathlib import Path
 import listing
 import pytest
 
+from mpitrain.utils import refusals
+
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # or the ranks would compete for the cores
 TESTS = Path(__file__).parent
 STARTUP = Path(listing.__file__).with_name("startup")  # for this process and its children
@@ -135,6 +137,13 @@ def quick_listing(shared_lister):
             for module in ("reading.opening", "checkpoints"):
                 patch.setattr(f"mpitrain.checkpoint.{module}.Lister", lambda: shared_lister)
         yield
+
+
+@pytest.fixture(autouse=True)
+def allow_nothing():
+    """`mt.allow` holds for one test."""
+    yield
+    refusals._allowed.clear()
 
 
 @pytest.fixture(scope="session")

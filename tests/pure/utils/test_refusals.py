@@ -1,0 +1,21 @@
+"""`mt.allow` lifts the refusal of one case."""
+
+import pytest
+
+import mpitrain as mt
+from mpitrain.utils import refusals
+
+
+def test_a_refusal_names_the_call_that_lifts_it_and_no_other():
+    with pytest.raises(mt.errors.UsageError, match=r"harm\. .*mpitrain.allow\('same_batches'\)"):
+        refusals.refuse("same_batches", "harm")
+    mt.allow("same_batches")
+    refusals.refuse("same_batches", "harm")
+    with pytest.raises(mt.errors.Disagreement):
+        refusals.refuse("different_data", "harm", mt.errors.Disagreement)
+
+
+def test_an_unknown_case_names_the_nearest_and_allows_nothing():
+    with pytest.raises(mt.errors.UsageError, match="did you mean 'same_batches'"):
+        mt.allow("different_data", "same_batch")
+    assert not refusals.is_allowed("different_data")
