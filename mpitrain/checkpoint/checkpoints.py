@@ -288,6 +288,8 @@ class Checkpoints:
         if not launch.is_measuring():
             with self._keeping_sound_snapshot():
                 self._save(step, parts, blocking)
+            if hasattr(parts["data"], "check_saved"):
+                parts["data"].check_saved(self._finish)
         return self._directory.file(file_name(step))
 
     def _save(self, step, parts, blocking):

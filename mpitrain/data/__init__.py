@@ -15,7 +15,8 @@ r takes the r-th run of batch_size: n ranks with batch b read what one rank with
 **Exactly once.** No sample is drawn twice in an epoch, nor left out, whatever the number of ranks,
 also if that number changes in mid-epoch, save for the tail: fewer samples than a global batch at
 the end of an epoch are dropped (others each epoch, since the order changes). A short last batch
-would make the mean over ranks differ from the mean over samples.
+would make the mean over ranks differ from the mean over samples. `drop_last=False` keeps the tail,
+for evaluations: see `_span`. One that would lose samples raises: see `usage`.
 
 **Weights.** With `weights` an epoch is `length` independent draws with replacement instead, each a
 function of seed, epoch and its position in the epoch. Ranks divide the positions in the same way.
@@ -26,7 +27,7 @@ together: see `chunk_shuffle`.
 **Position.** It counts the samples that `batches` has yielded, the batch in the loop's hands
 included, however far workers or a prefetcher have read ahead: see `resume`.
 
-**Without `epochs`** a frozen fallback serves released programs. Every loop over the loader counts
+**Without `epochs`** a frozen fallback serves released programs. Every loop but a peek counts
 as training, by the count of the loader's iterator, which is the caller of `Sampler.__iter__`, or by
 `advance()`. After a save at the last batch of an epoch, `epoch` is still that epoch and its loop is
 empty, if the code after the loop can run so (`legacy_resume`). Otherwise the next epoch begins,
@@ -53,8 +54,10 @@ from mpitrain.data import checks
 from mpitrain.data.chunk_shuffle import ChunkShuffle, check_chunks
 from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
 from mpitrain.data.resume import Phase, Position, draw_loader_seed
+from mpitrain.data.usage import NextLoop, Usage
 from mpitrain.data.weights import SampleWeights, check_digest
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import DATASET
 
 ORDER = 1  # the version of `permuted`; a checkpoint of another order cannot continue in mid-epoch
@@ -66,14 +69,15 @@ class Sampler(torch.utils.data.Sampler):
     """A resumable batch sampler that shards one global permutation per epoch. Local.
 
     Train with `epochs` and `batches`; without them, each loop continues where the last one stopped.
+    A peek such as `next(iter(loader))` costs no batch. Evaluate with `drop_last=False`.
 
     Args:
-        length: Number of samples, at least one global batch. `len()` counts an epoch's batches.
+        length: Number of samples. `len()` counts an epoch's batches.
         batch_size: Samples per rank and step.
         shuffle: If False, keep the dataset's order.
         seed: Seed of the permutations, the same on all ranks.
-        comm: A Communicator, a torch process group or "self". Default: all ranks, but under
-            torchrun this process alone.
+        comm: A Communicator, a torch process group or "self". Default: the ranks of `init`, else
+            those of torch's process group, under any launcher. "self" is this process alone.
         weights: One non-negative number per sample (list, array or tensor), the same on all ranks.
             An epoch is then `length` draws with replacement, in proportion to the weights. The
             sampler keeps 8 bytes for each.
@@ -83,7 +87,10 @@ class Sampler(torch.utils.data.Sampler):
             indices, and pass the usual number of its samples in a chunk.
         samples_per_chunk: With `chunks`, the size of these groups. Larger groups read faster and
             mix less. Choose a divisor of `batch_size`: a group in two batches is decoded twice.
-        drop_last: Must be True: the samples after an epoch's last full global batch are left out.
+        drop_last: True leaves out the samples after an epoch's last full global batch. So does the
+            default, but it raises if it recognizes an evaluation. False reads every sample once:
+            all ranks get the same number of batches, of which the last two may be shorter. Every
+            loop over the loader is then a whole epoch, except the one that resumes a saved epoch.
     """
 
     drop_last = True
@@ -100,17 +107,16 @@ class Sampler(torch.utils.data.Sampler):
     _catches_up = True  # whether the scheduler may count epochs
     _step_due = False   # whether the next batch makes up a missing step of the scheduler
     _exact = False      # whether the loaded state was saved in `epochs`: loops before it are peeks
-    _noted = False      # whether `checks` knows the dataset
+    _loop_resumes = False   # whether the last loop continues a saved epoch
+    _may_drop = False       # whether an evaluation may leave out samples
+    _last_noted = None      # of the class: the Usage of the Sampler whose dataset `checks` knows
 
     def __init__(self, length, batch_size, shuffle=True, seed=0, comm=None, weights=None,
-                 chunks=None, samples_per_chunk=8, *, drop_last=True):
+                 chunks=None, samples_per_chunk=8, *, drop_last=None):
         if isinstance(length, torch.utils.data.Sampler):  # as Lightning passes it
             raise UsageError(f"length is a {type(length).__name__}, but mpitrain's Sampler divides "
                              "the samples among the ranks itself: give it the number of samples, "
                              "and give Lightning's Trainer use_distributed_sampler=False")
-        if not drop_last:
-            raise UsageError(f"drop_last={drop_last!r}: all ranks need a full batch in every step; "
-                             "leave it out, and use a plain DataLoader for validation")
         for option, value, least in (("length", length, 1), ("batch_size", batch_size, 1),
                                      ("seed", seed, 0)):
             if type(value) is not int or not least <= value < 1 << 63:
@@ -120,10 +126,15 @@ class Sampler(torch.utils.data.Sampler):
         self.length, self.batch_size = length, batch_size
         self.shuffle, self.seed = bool(shuffle), seed
         self.global_batch = batch_size * self.size
-        if length < self.global_batch:
+        self.drop_last = drop_last is None or bool(drop_last)
+        self._may_drop = drop_last is not None or weights is not None
+        if not self.drop_last:
+            self._check_division()
+        elif length < self.global_batch:
             raise UsageError(f"length={length}: fewer samples than one global batch "
                              f"({self.size} ranks x batch_size {batch_size} = "
-                             f"{self.global_batch}); take a smaller batch_size")
+                             f"{self.global_batch}); take a smaller batch_size, or for an "
+                             "evaluation drop_last=False")
         if weights is not None:
             if not shuffle:
                 raise UsageError(f"shuffle={shuffle!r}: weighted draws are random; leave out "
@@ -138,16 +149,33 @@ class Sampler(torch.utils.data.Sampler):
         self._marked = Position(self.rank)  # which only `epochs` and `batches` move
         self._begun = None      # (epoch, first sample) of the last loop over the marked position
         self._pace = SchedulerTracker()     # see `follow_scheduler`
+        self._usage = Usage()
         self._resumed = False   # whether a saved epoch is to be continued
         self._generator = None  # what torch's generator was before the loader drew from it
         if self.size > 1:
             checks.dividing_samplers[id(self)] = self
 
+    def _check_division(self):
+        """Raise unless all samples can be divided into equally many batches, none of them empty."""
+        problem = (f"drop_last=False: {self.size} ranks cannot read {self.length} samples in equal "
+                   f"numbers of batches of batch_size={self.batch_size}")
+        alone = "read them all on each rank with comm='self'"
+        if self.length < self.size:
+            raise UsageError(f"{problem}; {alone}")
+        if self.batch_size == 1 and self.length % self.size:
+            raise UsageError(f"{problem}; take batch_size=2, or {alone}")
+
     def __len__(self):
-        return self.length // self.global_batch
+        return self._end // self.global_batch
+
+    @property
+    def _end(self):
+        """The length, padded so that a tail which is to be read counts as a whole global batch."""
+        has_no_tail = self.drop_last or self.batch_size == 1
+        return self.length if has_no_tail else self.length + self.global_batch - 1
 
     def __setstate__(self, state):
-        vars(self).update({"_pace": SchedulerTracker(), "_begun": None, **state})
+        vars(self).update({"_pace": SchedulerTracker(), "_begun": None, "_usage": Usage(), **state})
 
     @cached_property
     def _marked(self):
@@ -166,8 +194,8 @@ class Sampler(torch.utils.data.Sampler):
         """
         epochs = self._marked.epochs(count)
         if self._exact and self._pass and self._pass.ended and self._start:
-            self._marked.warn("a loop over the loader between the load and epochs() has read only "
-                              "the rest of the saved epoch: run it before the load")
+            refuse("inexact_resume", "a loop over the loader between the load and epochs() has "
+                   "read only the rest of the saved epoch: run it before the load")
         self._explicit, self._pass, self._generator = True, None, None
         return epochs
 
@@ -189,7 +217,7 @@ class Sampler(torch.utils.data.Sampler):
     def _remaining(self, loader, limit):
         """Yield the items of `loader`; raise if they cannot be this epoch's remaining batches."""
         epoch, consumed = self._marked.current()
-        wanted = whole = (self.length - consumed) // self.global_batch
+        wanted = whole = (self._end - consumed) // self.global_batch
         if limit is not None:
             wanted = min(whole, limit - consumed // self.global_batch)
         if wanted <= 0:
@@ -198,12 +226,16 @@ class Sampler(torch.utils.data.Sampler):
             torch.set_rng_state(self._marked.generator)
             return
         self._note(getattr(loader, "dataset", None))
+        self._usage.begin()
         items, count = iter(loader), 0
         for count, item in enumerate(islice(items, wanted), 1):
             if count == 1 and self._begun != (epoch, consumed):
                 raise UsageError(f"batches({loader!r:.60}): the loader does not take its batches "
                                  "from this Sampler, or was started before this epoch; pass "
                                  "DataLoader(dataset, batch_sampler=sampler), or a wrapper of it")
+            self._usage.note_batch()
+            if count == whole and not torch.is_grad_enabled():
+                self._check_evaluation(consumed)
             yield item
         if count < wanted or wanted == whole and any(True for _ in items):
             raise UsageError(f"batches({loader!r:.60}): it yielded "
@@ -218,13 +250,45 @@ class Sampler(torch.utils.data.Sampler):
             torch.set_rng_state(self._marked.generator)
         elif before is not None and torch.equal(before, torch.get_rng_state()):
             draw_loader_seed()  # persistent workers draw it in the first epoch after a start only
-        for first in range(start, self.length - self.global_batch + 1, self.global_batch):
+        for first in range(start, self._end - self.global_batch + 1, self.global_batch):
             yield self._batch(epoch, first)
 
     def _note(self, dataset):
-        if dataset is not None and not self._noted:
-            self._noted = True
+        """Tell `checks` of the dataset, again if another Sampler's loop has replaced it."""
+        if dataset is None or self._usage.trains or not torch.is_grad_enabled():
+            return
+        if Sampler._last_noted is not self._usage:
+            Sampler._last_noted = self._usage
             checks.note(dataset, self.rank, self.size)
+
+    def _note_fetch(self, loop):
+        """Note that a plain `loop` asks for a batch. Workers ask before the program gets it."""
+        self._usage.note_batch()
+        if torch.is_grad_enabled() or loop is not self._pass:
+            return
+        count = (self._end - self._start) // self.global_batch
+        is_single_draw = count == 1 and self._start > 0  # next(iter(loader)) has reached the end
+        # Lightning counts its batches, and never asks for the end of the loop.
+        if loop.batches_yielded() + 1 >= count and not is_single_draw:
+            self._check_evaluation(self._start)
+
+    def _note_end(self, loop):
+        """Note that a plain `loop` over a DataLoader has run to its end."""
+        if loop is self._pass:
+            # A shuffled loader may have been timed or cached once, and then serve training.
+            if self._usage.note_end() > self.shuffle:
+                self._check_evaluation(self._start)
+        elif self._pass and self._pass.batches_yielded() == 1 and self._epoch == loop.epoch:
+            self._start, self._pass = self._end, None  # its body has peeked
+
+    def _check_evaluation(self, start):
+        """Raise if an evaluation that began at sample `start` leaves out samples."""
+        count = (self.length - start) // self.global_batch * self.global_batch
+        if count < self.length and not (self._usage.trains or self._may_drop):
+            raise UsageError(
+                f"this loop trains nothing, and reads only {count} of {self.length} samples, in "
+                f"whole batches of {self.size} ranks x batch_size {self.batch_size}: give the "
+                "Sampler drop_last=False to read them all, or drop_last=True if that is intended")
 
     @contextmanager
     def _reading(self, positions):
@@ -241,7 +305,7 @@ class Sampler(torch.utils.data.Sampler):
         marked = self._marked  # an old pickle's position must not include this loop
         if self._explicit:
             resumes = marked.phase is Phase.READY and (
-                self.length - marked.consumed >= self.global_batch)
+                self._end - marked.consumed >= self.global_batch)
             self._begun = marked.epoch, marked.consumed if resumes else 0
             marked.unmarked = True
             if self._generator is None:  # a loader with workers calls this twice
@@ -256,18 +320,50 @@ class Sampler(torch.utils.data.Sampler):
                 self._marked.seek(self._epoch, 0)
                 self._skip(self._catches_up)
         if not self._pending and not (self._pass and self._pass.replaced_by(new)):
-            epoch, self._start = self._position()
+            epoch, self._start = self._next_start()
             if epoch > self._epoch and self._pass:
                 self._told = self._pass.ended
             self._epoch = epoch
-            if self._start and not self._exact:
-                self._warn_of_short_loop()
+            self._loop_resumes = self._resumed
+            if self._start and self._pass is None and not self._exact:
+                self._marked.inform(
+                    f"resuming in the middle of epoch {self._epoch}: the top of the epoch runs "
+                    "again, the loop is shorter than len(loader), enumerate() counts from 0, and "
+                    f"batches that a prefetcher held are skipped. To resume exactly, {EXPLICIT}")
         new.empty, self._pending = self._pending, False
         self._pace.begin()
+        self._usage.begin()
         self._pass = new.begin(self._epoch, self._start)
         if self._resumed and self._pass.loader is not None:
             self._resumed, self._generator = False, torch.get_rng_state()
         return self._pass
+
+    def _next_start(self):
+        """Return (epoch, first sample) of a new plain loop."""
+        batches = self._unfinished_batches()
+        if batches is None:
+            self._usage.leave_finished()
+            return self._position()
+        next_loop = self._usage.leave_unfinished(batches) if batches else NextLoop.REPEATS
+        if next_loop is NextLoop.REPEATS:
+            self._resumed = self._loop_resumes
+            return self._epoch, self._start
+        if next_loop is NextLoop.BEGINS_EPOCH or not self.drop_last:
+            return self._epoch + 1, 0
+        return self._position_after(batches)
+
+    def _unfinished_batches(self):
+        """Return the number of batches of the last plain loop, or None unless it was left early."""
+        last = self._pass
+        if last is None or last.ended or last.empty or last.told is not None:
+            return None
+        batches = last.batches_yielded()
+        has_read_all = self._position_after(batches)[0] > self._epoch
+        return None if has_read_all and batches > 1 else batches
+
+    def _has_peeked(self):
+        batches = self._unfinished_batches()
+        return bool(batches) and self._usage.is_peek(batches)
 
     @property
     def epoch(self):
@@ -275,14 +371,16 @@ class Sampler(torch.utils.data.Sampler):
         if self._explicit:
             return self._marked.current()[0]
         self._numbers = True
-        return self._epoch if self._pending else self._position()[0]
+        epoch = self._epoch if self._pending else self._position()[0]
+        return self._epoch if epoch > self._epoch and self._has_peeked() else epoch
 
     @property
     def consumed(self):
         """The number of samples of this epoch that all ranks together have consumed."""
         if self._explicit:
             return min(self._marked.current()[1], self.length)
-        return len(self) * self.global_batch if self._pending else self._position()[1]
+        whole = min(len(self) * self.global_batch, self.length)
+        return whole if self._pending else self._position()[1]
 
     def set_epoch(self, epoch):
         """Move to the start of `epoch`, unless it is the current one. Optional."""
@@ -312,7 +410,7 @@ class Sampler(torch.utils.data.Sampler):
         if self._explicit:
             epoch, consumed = self._marked.save()
             more = {"then": "step" if self._step_due else "", "explicit": True}
-            if self.length - consumed < self.global_batch:
+            if self._end - consumed < self.global_batch:
                 epoch, consumed, more["then"] = epoch + 1, 0, "follow"
         else:
             epoch, consumed = self._position()
@@ -353,7 +451,12 @@ class Sampler(torch.utils.data.Sampler):
         elif then and self._start == 0:
             self._skip(then == "step")
         self._resumed = self._start > 0
+        self._may_drop |= state["epoch"] > 0 or state["consumed"] > 0  # it has served training
         self._marked.seek(self._epoch, self._start)
+
+    def check_saved(self, wait):
+        """Raise if the save resumes wrongly, after `wait()` has completed it; for `Checkpoints`."""
+        self._marked.check_saved(wait)
 
     def follow_state(self, state):
         """Take the other objects of a checkpoint; `Checkpoints.load` calls it. Local."""
@@ -370,23 +473,11 @@ class Sampler(torch.utils.data.Sampler):
         """Begin this epoch without what follows the loop over the one before."""
         self._step_due = step
         self._pace.resume()
-        self._marked.warn(
+        self._marked.inform(
             f"saved after the last batch of epoch {self._epoch - 1}: resuming at epoch "
             f"{self._epoch}, and the code between the two loops, such as a validation, is left "
             f"out, and with it any change of the learning rate but scheduler.step(). To resume "
             f"exactly, {EXPLICIT}")
-
-    def _warn_of_short_loop(self):
-        if self._pass is None:
-            self._marked.warn(
-                f"resuming in the middle of epoch {self._epoch}: the top of the epoch runs again, "
-                "the loop is shorter than len(loader), enumerate() counts from 0, and batches that "
-                f"a prefetcher held are skipped. To resume exactly, {EXPLICIT}")
-        else:
-            self._marked.warn(
-                "a loop over the Sampler starts where an unfinished one stopped, so the batches "
-                "that it read, as in next(iter(loader)), are missing from this epoch. To count "
-                f"only training batches, {EXPLICIT}")
 
     def _then(self, epoch):
         """Return what comes first at the beginning of `epoch`: see `state_dict`."""
@@ -406,9 +497,14 @@ class Sampler(torch.utils.data.Sampler):
 
     def _position(self):
         """Return (epoch, consumed), in the next epoch if this one holds no further batch."""
-        batches = self._pass.batches_yielded() if self._pass else 0
+        # A loop that is not known to train may update the model without autograd.
+        if self._pass is None or self._usage.trains and self._has_peeked():
+            return self._position_after(0)
+        return self._position_after(self._pass.batches_yielded())
+
+    def _position_after(self, batches):
         consumed = self._start + batches * self.global_batch
-        if self.length - consumed < self.global_batch:
+        if self._end - consumed < self.global_batch:
             return self._epoch + 1, 0
         return self._epoch, consumed
 
@@ -426,8 +522,8 @@ class Sampler(torch.utils.data.Sampler):
             if self._pace.lacks_a_step(epoch):
                 self._pace.catch_up()
                 self._pace.begin()
-        lo = first + self.rank * self.batch_size
-        indices = numpy.arange(lo, lo + self.batch_size, dtype=numpy.uint64)
+        lo, hi = self._span(first)
+        indices = numpy.arange(lo, hi, dtype=numpy.uint64)
         if self._weights is not None:
             drawn = self._weights.draw(_random_bits(indices, self.seed, epoch)).tolist()
             return [Sample(index, self.seed, epoch, position)
@@ -438,6 +534,19 @@ class Sampler(torch.utils.data.Sampler):
         if self.shuffle:
             indices = permuted(indices, self.length, self.seed, epoch)
         return [Sample(index, self.seed, epoch) for index in indices.tolist()]
+
+    def _span(self, first):
+        """Return the range of this rank's positions in the global batch that begins at `first`.
+
+        The ranks share a short batch evenly. A tail of fewer samples than ranks takes the missing
+        ones from the batch before it.
+        """
+        end = min(first + self.global_batch, self.length)
+        if not self.drop_last:
+            latest = self.length - self.size  # at which the last batch may begin
+            first, end = min(first, latest), end if end == self.length else min(end, latest)
+        count = end - first
+        return first + count * self.rank // self.size, first + count * (self.rank + 1) // self.size
 
 
 class Sample(int):

@@ -135,6 +135,7 @@ class EpochIterator:
 
     def __next__(self) -> list[int]:
         self.tried = True
+        self.sampler._note_fetch(self)
         if self._is_exhausted():
             self.sampler._restore_generator()
             if self.loader is None:
@@ -148,7 +149,7 @@ class EpochIterator:
         return batch
 
     def _is_exhausted(self) -> bool:
-        return bool(self.sampler.length - self.next < self.sampler.global_batch)
+        return bool(self.sampler._end - self.next < self.sampler.global_batch)
 
     def batches_yielded(self) -> int:
         """Count the batches that reached the training loop, not those prefetched."""
@@ -227,6 +228,7 @@ def _watch_loader(frame: FrameType) -> dict[str, Any] | None:
             except StopIteration:
                 if isinstance(current, EpochIterator):
                     current.ended = True
+                    current.sampler._note_end(current)
                 raise
             tracked = isinstance(current, EpochIterator) and current._is_exhausted()
             if tracked and current.batches_yielded() + 1 == current.asked:

@@ -7,6 +7,9 @@
         ...                                         FINISHED: a save resumes at the next epoch
 
 Only these two calls move the position. Nothing here inspects the program or communicates.
+
+A save that would resume wrongly raises once it is written. If only later code shows the fault, the
+next batch raises, so a program may leave its loops in any way after its last save.
 """
 
 from __future__ import annotations
@@ -19,8 +22,10 @@ from typing import Any, Protocol, TypeVar
 import torch
 
 from mpitrain.comm import ranks
+from mpitrain.data.usage import count_training
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.utils.log import get_logger, log_result
+from mpitrain.utils.log import get_logger
+from mpitrain.utils.refusals import is_allowed, refuse
 
 LOG = get_logger("mpitrain.data")
 Batch = TypeVar("Batch")
@@ -49,7 +54,12 @@ class TrainingState(Protocol):
 
 
 class Position:
-    """The epoch, and how much of it was yielded. Only `rank` 0 warns."""
+    """The epoch, and how much of it was yielded. Only `rank` 0 logs."""
+
+    # The defaults are for older pickles too.
+    _fault = ""  # why the latest save would resume wrongly
+    _wait: Callable[[], None] | None = None  # completes that save
+    _training: object = None  # `count_training` at the top of the epoch
 
     def __init__(self, rank: int) -> None:
         self.epoch = self.consumed = 0
@@ -65,7 +75,7 @@ class Position:
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the optimizer out of a copy, which a DataLoader worker may need."""
-        return {**vars(self), "state": None, "_rollback": None}
+        return {**vars(self), "state": None, "_rollback": None, "_wait": None}
 
     def current(self) -> tuple[int, int]:
         """Return (epoch, consumed), in the next epoch if this one is finished."""
@@ -76,17 +86,23 @@ class Position:
         self.epoch, self.consumed, self.phase = epoch, consumed, Phase.OUTSIDE
         self._visit += 1
         self._rollback, self._saved, self.unmarked = None, None, False
+        self._fault = ""
 
     def save(self) -> tuple[int, int]:
         """Return `current()`, and note that the program saves here."""
-        if self.unmarked and self.phase is Phase.READY:
-            self.warn(
+        self._fault = ""
+        if self.unmarked and self.phase is Phase.READY and self._training != count_training():
+            self._fault = (
                 "the position has not moved, so a resume repeats this epoch: train with `for "
-                "epoch in sampler.epochs(n):` and `for index, batch in "
-                "sampler.batches(loader):`"
+                "epoch in sampler.epochs(n):` and `for index, batch in sampler.batches(loader):`"
             )
         self._saved = self.phase, self.state and self.state.schedule()
         return self.current()
+
+    def check_saved(self, wait: Callable[[], None]) -> None:
+        """Raise if the save is known to resume wrongly. `wait` completes a background save."""
+        self._wait = wait
+        self._raise_fault()
 
     def epochs(self, count: int | None) -> Iterator[int]:
         """Check `count`, and return an iterator over the remaining epochs."""
@@ -98,13 +114,15 @@ class Position:
 
     def _epochs(self, count: int | None) -> Iterator[int]:
         while True:
+            fault = self._fault
             self.seek(*self.current())
+            self._fault = fault
             if count is not None and self.epoch >= count:
                 return
             if self.state is not None:
                 self.state.start()
                 self._rollback = self.state.snapshot() if self.consumed else None
-            self.phase = Phase.READY
+            self.phase, self._training = Phase.READY, count_training()
             visit = self._visit
             self.generator = torch.get_rng_state()
             yield self.epoch
@@ -127,6 +145,7 @@ class Position:
             self.generator = torch.get_rng_state()
         self.phase, self._rollback, visit = Phase.READY, None, self._visit
         for batch in source:
+            self._raise_fault()
             self.consumed += unit
             self.phase, self._saved, self.unmarked = Phase.RUNNING, None, False
             yield self.consumed // unit - 1, batch
@@ -142,29 +161,36 @@ class Position:
             LOG.info("resuming after the last batch of epoch %d: its loop is empty", self.epoch)
         self.phase = Phase.FINISHED
 
-    def warn(self, text: str) -> None:
-        """Log on rank 0, once, that samples or steps may be lost or repeated."""
+    def inform(self, text: str) -> None:
+        """Log on rank 0, once, how a resumed run may differ."""
         if self._rank == 0 and text not in self._warned:
             self._warned.add(text)
-            log_result(LOG, "%s", text)
+            LOG.info("%s", text)
+
+    def _raise_fault(self) -> None:
+        fault, self._fault = self._fault, ""
+        if fault and not is_allowed("inexact_resume"):
+            if self._wait is not None:
+                self._wait()
+            refuse("inexact_resume", fault)
 
     def _check_last_save(self) -> None:
-        """At the end of an epoch, warn if its last checkpoint would not resume exactly."""
+        """At the end of an epoch, note if its last checkpoint would not resume exactly."""
         phase = self._saved and self._saved[0]
         if phase is Phase.RUNNING and self.phase is Phase.RUNNING:
-            self.warn(
-                "the loop over batches() was left early in an epoch with a save, and a "
-                "resume would enter it again: let it run to its end; batches(loader, "
-                "limit=n) shortens an epoch"
+            self._fault = (
+                "the loop over batches() was left early in an epoch with a save, and a resume "
+                "would enter it again: let it run to its end; batches(loader, limit=n) shortens "
+                "an epoch"
             )
         elif phase is Phase.FINISHED:
             self._check_schedule()
 
     def _check_schedule(self) -> None:
         if self._saved and self.state and self.state.schedule() != self._saved[1]:
-            self.warn(
-                "the scheduler stepped after the save, and a resume would miss that step: "
-                "save after scheduler.step()"
+            self._fault = (
+                "the scheduler stepped after the save, and a resume would miss that step: save "
+                "after scheduler.step()"
             )
 
 
@@ -228,6 +254,10 @@ class Loop:
         self.check_state_dict(state)
         self._position.seek(state["epoch"], state["batches"])
         self._loaded = copy.deepcopy(state["data"])
+
+    def check_saved(self, wait: Callable[[], None]) -> None:
+        """Raise if the save resumes wrongly, after `wait()` has completed it; for `Checkpoints`."""
+        self._position.check_saved(wait)
 
     def follow_state(self, state: TrainingState) -> None:
         """Register the other objects of a checkpoint; `Checkpoints.load` calls it."""

@@ -142,8 +142,10 @@ class SharedRounds(JobRounds):
         if not isinstance(sampler, Sampler) or sampler.size != self._comm.size:
             raise UsageError(
                 f"sampler={sampler!r:.60}: give an mt.Sampler over the optimizer's "
-                f"{self._comm.size} ranks; under torchrun, with comm=torch.distributed.group.WORLD"
+                f"{self._comm.size} ranks"
             )
+        if not sampler.drop_last:
+            raise UsageError("a SharedRun trains on whole batches: leave out drop_last=False")
         if self.expects_block:
             raise UsageError("join() was called without `with`: write `with run.join(sampler):`")
         if self._block is not None:

@@ -211,6 +211,6 @@ for epoch in sampler.epochs(3):
 """
 
 
-def test_a_scheduler_that_steps_after_the_save_gets_a_warning(manual):
-    with pytest.raises(AssertionError, match=r"ResultWarning: .* save after scheduler.step\(\)"):
-        manual.run(LATE_SCHEDULER)  # where a warning is an error
+def test_a_scheduler_that_steps_after_the_save_is_refused(manual):
+    with pytest.raises(AssertionError, match=r"UsageError: .* save after scheduler.step\(\)"):
+        manual.run(LATE_SCHEDULER)

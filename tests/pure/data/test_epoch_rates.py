@@ -305,17 +305,11 @@ def test_a_rate_that_the_program_sets_after_the_load_stays():
     [(2, "in the middle of epoch 0"), (BATCHES, "such as a validation, is left out")],
 )
 def test_an_inexact_resume_names_the_explicit_form(caplog, stop, message):
+    caplog.set_level("INFO", "mpitrain")
     done(averaging, done(averaging, stop=stop).saved)
     (text,) = caplog.messages
+    assert caplog.records[0].levelname == "INFO"
     assert message in text and "sampler.epochs(n)" in text
-
-
-def test_a_peek_names_the_explicit_form(caplog):
-    (loader, _) = Run(None, None).loaders
-    next(iter(loader))
-    assert len(list(loader)) == BATCHES - 1
-    (text,) = caplog.messages
-    assert "next(iter(loader))" in text and "sampler.epochs(n)" in text
 
 
 def with_harmless_reads_below_the_loop(run):

@@ -17,6 +17,7 @@ from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 import mpitrain as mt
 from mpitrain.data import legacy_resume
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.utils import refusals
 
 EPOCHS, BATCHES = 3, 3
 DATA = torch.arange(4.0 * BATCHES * 2 + 4).view(-1, 4).sin()  # with a sample left over
@@ -235,14 +236,15 @@ def test_the_position_of_a_plain_loop_is_resumed():
     ]
 
 
-def test_a_plain_loop_continues_a_marked_position_and_is_reported(caplog):
+def test_a_plain_loop_continues_a_marked_position_unless_epochs_follows():
     (old, old_loader), (sampler, loader) = sampled(), sampled()
     next(old.epochs())
     batches = old.batches(old_loader)
     next(batches)
     sampler.load_state_dict(old.state_dict())
     assert [x.tolist() for x in loader] == [x.tolist() for _, x in batches]
-    assert list(sampler.epochs(1)) == [0] and "only the rest of the saved epoch" in caplog.text
+    with pytest.raises(UsageError, match="only the rest of the saved epoch"):
+        sampler.epochs(1)
 
 
 def test_a_sampler_can_be_copied_during_training(tmp_path):
@@ -298,6 +300,7 @@ def test_a_stream_is_refused_on_another_number_of_ranks():
 
 def without_batches(sampler, loader, save, scheduler):
     for _ in loader:
+        torch.ones((), requires_grad=True).backward()
         save()
 
 
@@ -318,10 +321,27 @@ def step_after_each_save(sampler, loader, save, scheduler):
         scheduler.step()
 
 
-def correct(sampler, loader, save, scheduler):
+def after_a_peek(sampler, loader, save, scheduler):
+    next(iter(loader))
+    save()
     for _ in sampler.batches(loader):
         save()
     scheduler.step()
+
+
+def run_epochs(directory, epoch, count=2, blocking=True):
+    sampler, loader = sampled()
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 30)
+    optimizer.step()
+    checkpoints, numbers = mt.Checkpoints(directory), itertools.count(1)
+    checkpoints.load(scheduler=scheduler, data=sampler)
+
+    def save():
+        checkpoints.save(next(numbers), scheduler=scheduler, data=sampler, blocking=blocking)
+
+    for _ in sampler.epochs(count):
+        epoch(sampler, loader, save, scheduler)
 
 
 @pytest.mark.parametrize(
@@ -329,17 +349,28 @@ def correct(sampler, loader, save, scheduler):
     [
         (without_batches, "position has not moved"),
         (left_early, "was left early"),
-        (step_after_the_save, "save after scheduler.step()"),
-        (step_after_each_save, "save after scheduler.step()"),
-        (correct, None),
+        (step_after_the_save, "save after scheduler.step"),
+        (step_after_each_save, "save after scheduler.step"),
     ],
 )
-def test_a_save_that_would_not_resume_exactly_gets_one_warning(tmp_path, caplog, epoch, message):
-    sampler, loader = sampled()
-    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 30)
-    optimizer.step()
-    mt.Checkpoints(tmp_path).load(scheduler=scheduler, data=sampler)
-    for _ in sampler.epochs(2):
-        epoch(sampler, loader, sampler.state_dict, scheduler)
-    assert [message in text for text in caplog.messages] == ([True] if message else [])
+def test_a_save_that_would_resume_wrongly_raises_once_written(
+    tmp_path, monkeypatch, epoch, message
+):
+    with pytest.raises(UsageError, match=f"{message}.*inexact_resume"):
+        run_epochs(tmp_path / "refused", epoch)
+    assert (tmp_path / "refused/step-00000001.h5").exists()
+    monkeypatch.setattr(refusals, "_allowed", {"inexact_resume"})
+    run_epochs(tmp_path / "allowed", epoch)
+
+
+@pytest.mark.long
+def test_a_background_save_is_completed_before_that(tmp_path):
+    with pytest.raises(UsageError, match="save after scheduler.step"):
+        run_epochs(tmp_path, step_after_the_save, blocking=False)
+    assert (tmp_path / "step-00000001.h5").exists()
+
+
+@pytest.mark.parametrize("epoch, count", [(after_a_peek, 2), (left_early, 1)])
+def test_a_save_after_a_peek_or_before_the_last_break_passes(tmp_path, caplog, epoch, count):
+    run_epochs(tmp_path, epoch, count)
+    assert not caplog.text

@@ -111,6 +111,7 @@ def test_set_epoch_starts_another_epoch_and_continues_the_current_one():
     assert drawn(ranks) == whole
     ranks = samplers(1, 40, 5)
     begun = drawn(ranks, 3)
+    torch.ones((), requires_grad=True).backward()  # or it was a peek
     ranks[0].set_epoch(0)
     assert begun + drawn(ranks) == whole
 
@@ -165,6 +166,7 @@ def test_a_loop_left_by_break_keeps_its_position_and_its_workers_end():
     workers = list(iterator._workers)
     for _ in range(7):
         next(iterator)
+    torch.ones((), requires_grad=True).backward()  # or it was a peek
     del iterator
     for worker in workers:
         worker.join(PATIENCE)
@@ -240,11 +242,6 @@ def test_a_position_of_another_dataset_is_refused_and_changes_nothing(change):
 def test_unusable_sizes_are_usage_errors(arguments):
     with pytest.raises(UsageError, match="batch_size|length"):
         Sampler(*arguments, comm=Place())
-
-
-def test_a_short_last_batch_is_refused():
-    with pytest.raises(UsageError, match="drop_last=False: all ranks need a full batch"):
-        Sampler(10, 2, comm=Place(), drop_last=False)
 
 
 # ---- samples that are augmented at random --------------------------------------------------------
