@@ -424,7 +424,6 @@ RENAMED = {
     "data": "Pass=data.legacy_resume:EpochIterator",
     "loops": "For=ForLoop Pass=EpochIterator PASSED_ON=FETCHING",
     "pace": "Pace=SchedulerTracker",
-    "datasets": "beside=optim.consistency:with_dataset",
     # executors
     "executors.place": "FOREIGN=utils.user_code:LIBRARIES PACKAGE=utils.user_code:PACKAGE "
     "is_foreign=is_library",

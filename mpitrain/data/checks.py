@@ -1,19 +1,18 @@
-"""Warns if the ranks divide different datasets among themselves, or all read the same batches.
+"""Notices that the ranks divide different datasets among themselves, or all read the same batches.
 
 If each rank splits off its validation data with a different random seed, one rank validates on
 what another trains on. Nothing fails, but validation looks too good. The ranks compare
 a digest of the indices of each Subset and of some rows of the tensors and arrays that the dataset
 holds. A dataset that holds neither is not compared.
 
-A loader over `mt.Sampler` is checked in the optimizer's first step, through the control
-all-reduce; `check_data` checks any loader. Neither raises.
+A loader over `mt.Sampler` is checked in the first steps, by `optim.consistency`.
+`check_data` checks any loader.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 from weakref import WeakValueDictionary
@@ -31,9 +30,9 @@ from torch.utils.data import (
 )
 
 from mpitrain.comm import ranks
-from mpitrain.errors import ResultWarning
+from mpitrain.errors import Disagreement
 from mpitrain.utils.protocols import Group
-from mpitrain.utils.user_code import warn
+from mpitrain.utils.refusals import refuse
 
 ROWS = 64  # sampled from each tensor or array
 _latest: dict[tuple[int, int], str] = {}  # (rank, size): digest of the latest dataset
@@ -41,7 +40,7 @@ dividing_samplers: WeakValueDictionary[int, Any] = WeakValueDictionary()  # by i
 
 
 def check_data(loader: Any, comm: Any = None) -> None:
-    """Warn if the ranks read different datasets, or the same batches.
+    """Raise if the ranks read different datasets, or the same batches.
 
     All ranks must call it, right before the training loop. It reads no batch, and compares only
     Subset indices and the dataset's own tensors and arrays.
@@ -49,6 +48,10 @@ def check_data(loader: Any, comm: Any = None) -> None:
     Args:
         loader: A torch DataLoader, with DistributedSampler, WeightedRandomSampler or no sampler.
         comm: The ranks, as for `Sampler`.
+
+    Raises:
+        Disagreement: The ranks divide different datasets, as after an unseeded `random_split`.
+        UsageError: All ranks would read the same batches.
     """
     group: Group = ranks.find(comm, if_alone="check_data compares nothing")
     data = digest(getattr(loader, "dataset", None))
@@ -76,32 +79,38 @@ def note(dataset: Any, rank: int, size: int) -> None:
         _latest[rank, size] = digest(dataset)
 
 
-def take_noted(comm: Group) -> tuple[int, Callable[[], None]]:
-    """Return a checksum of the dataset noted last, and a collective that reports a mismatch."""
-    data = _latest.pop((comm.rank, comm.size), "")
-    return crc32(data.encode()), partial(_compare, comm, data, "")
+def take_noted(comm: Group) -> str:
+    """Return the digest of the dataset that was noted last, once."""
+    return _latest.pop((comm.rank, comm.size), "")
 
 
 def _compare(comm: Group, divided: str, whole: str) -> None:
-    """Warn if `divided` differs between ranks, or `whole` is the same; '' is unknown."""
+    """Raise if `divided` differs between ranks, or `whole` is the same; '' is unknown."""
     all_divided, all_whole = zip(*comm.all_gather_object((divided, whole)), strict=True)
     read_same_batches = whole != "" and len(set(all_whole)) == 1
-    if read_same_batches and comm.size > 1 and comm.rank == 0:
-        warn(
+    if read_same_batches and comm.size > 1:
+        refuse(
+            "same_batches",
             f"all {comm.size} ranks train on the same batches: divide the data with "
             "DataLoader(dataset, batch_sampler=mpitrain.Sampler(len(dataset), batch_size)); "
             "its weights= replaces a WeightedRandomSampler",
-            ResultWarning,
         )
-    other = _find_differing_rank(all_divided)
-    if other is not None and comm.rank in (0, other):
-        warn(
-            f"rank {other} does not train on the data of rank 0: if each rank made its own random "
-            "split, one validates on what another trains on. Use the same seed on all ranks: "
-            "random_split(dataset, lengths, torch.Generator().manual_seed(0)), or seed torch, "
-            "numpy and Python's random before splitting",
-            ResultWarning,
-        )
+    if text := describe_different_data(all_divided):
+        refuse("different_data", text, Disagreement)
+
+
+def describe_different_data(digests: Sequence[str]) -> str:
+    """Return the fault and its remedies if the ranks' `digests` differ, or else ''."""
+    other = _find_differing_rank(digests)
+    if other is None:
+        return ""
+    return (
+        f"rank {other} does not train on the data of rank 0: if each rank made its own random "
+        "split, one validates on what another trains on. Use the same seed on all ranks: "
+        "random_split(dataset, lengths, torch.Generator().manual_seed(0)), or seed torch, numpy "
+        "and Python's random before splitting. If each rank has data of its own, read all of it "
+        "with Sampler(..., comm='self')"
+    )
 
 
 def _find_differing_rank(digests: Sequence[str]) -> int | None:

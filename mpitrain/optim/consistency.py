@@ -1,8 +1,9 @@
 """Detects ranks whose hyperparameters, datasets or weights differ, at no extra message.
 
-`DistributedOptimizer` sends checksums of all three in its control all-reduce. That of the weights
-is also sent under DDP, behind the dense gradients; under FSDP2, with the flags of used parameters;
-and in their local steps, with the ranks' status. Only a mismatch causes messages, to describe it.
+`DistributedOptimizer` sends checksums of all three in its control all-reduce. Those of dataset and
+weights are also sent under DDP, behind the dense gradients; under FSDP2, with the flags of used
+parameters; and in their local steps, with the ranks' status. Only a mismatch causes messages, to
+describe it.
 """
 
 from collections import Counter
@@ -19,9 +20,11 @@ import torch
 
 from mpitrain.comm import replicas
 from mpitrain.data import checks
-from mpitrain.errors import ResultWarning
+from mpitrain.errors import Disagreement
 from mpitrain.gradients.exchange import Gradients
+from mpitrain.optim.step_checks import Faults
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
+from mpitrain.utils import refusals
 from mpitrain.utils.digests import are_close, has_mean, sketch
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.gpu_streams import HostCopy
@@ -153,11 +156,12 @@ class Sample(NamedTuple):
 
 
 class DriftCheck:
-    """Warns once if trained parameters, of those in `params`, differ between the ranks of `comm`.
+    """Notes a fault if the trained ones of `params` differ between the ranks of `comm`.
 
     Call `take` for each message that can carry a checksum, and `sample` whenever the weights should
     be equal. It counts the messages, not the steps, since a faulty rank may skip a step. On a GPU,
-    a sample is sent one message later, so that the host need not wait for it.
+    a sample is sent one message later, so that the host need not wait for it. The first message
+    compares the datasets instead.
 
     Only the `reduced` ones must be equal. The rest are compared unless another method reduces them,
     or they differ by design: before they are first trained.
@@ -169,9 +173,11 @@ class DriftCheck:
         reduced: Sequence[torch.Tensor],
         comm: Comm,
         noun: str,
+        faults: Faults,
     ) -> None:
         self.fired = self._due = False
-        self.in_doubt = False  # from a warning of unreduced gradients until the next comparison
+        self.in_doubt = False  # from steps with unreduced gradients until the next comparison
+        self._faults = faults
         self._noun = noun  # for a member of `comm`
         self._params = {name: p for name, p in params.items() if _can_sum(shard_of(p))}
         self._comm, self._names = comm, {id(p): name for name, p in self._params.items()}
@@ -230,6 +236,9 @@ class DriftCheck:
         self._due = self._messages % DRIFT_INTERVAL == 0 or self._messages in EARLY_SAMPLES
         if self._reads_late:
             copies, self._postponed = self._postponed, copies
+        if self._messages == 1 and self._comm.size > 1:
+            data = checks.take_noted(self._comm)
+            return Sample(crc32(data.encode()), partial(self._report_data, data))
         if copies is None:
             return None
         sketches = {name: copy.result() for name, copy in copies.items() if copy.result().numel()}
@@ -239,18 +248,17 @@ class DriftCheck:
         return Sample(checksum, partial(self._report, sketches))
 
     def expect_message(self, optimizer: torch.optim.Optimizer) -> None:
-        """Warn if `optimizer` keeps stepping with gradients, yet nothing is sent. Local."""
+        """Note a fault if `optimizer` keeps stepping with gradients, yet nothing is sent."""
         self._steps[id(optimizer)] += 1
         if self.in_doubt or self._steps[id(optimizer)] < UNREDUCED_STEPS:
             return
         if names := [name for name, p in self._trained_by(optimizer).items() if p.grad is not None]:
             self.in_doubt = True
-            warn(
+            self._faults.note(
+                "unreduced_gradients",
                 f"the optimizer keeps stepping with unreduced gradients, first of {names[0]!r}, so "
-                "the ranks have different models unless the program averages them. Call the DDP "
-                "model itself, not its module, and run each step's last forward and backward "
-                "outside no_sync()",
-                ResultWarning,
+                "the ranks train different models: call the DDP model itself, not its module, and "
+                "run each step's last forward and backward outside no_sync()",
             )
 
     def _trained_by(self, optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
@@ -278,6 +286,10 @@ class DriftCheck:
             for name in own:
                 self._names.pop(id(self._params.pop(name)), None)
 
+    def _report_data(self, data: str) -> None:
+        if text := checks.describe_different_data(self._comm.all_gather_object(data)):
+            self._faults.note("different_data", text, Disagreement)
+
     def _report(self, sketches: dict[str, torch.Tensor]) -> None:
         self._drop_per_rank()
         first = self._comm.broadcast_object(sketches)
@@ -288,21 +300,16 @@ class DriftCheck:
             return
         self.fired = True
         rank = next(rank for rank, name in enumerate(names) if name)
-        if self._comm.rank not in (0, rank):
-            return
         fact = f"{names[rank]!r} differs between {self._noun} 0 and {self._noun} {rank}"
         if id(self._params[names[rank]]) in self._reduced:
-            warn(f"the ranks have different models: a weight of {fact}. {CAUSES}", ResultWarning)
-        else:  # it may be meant to, like a head for each rank
-            warn(f"parameter {fact}. {UNREDUCED}")
+            text = f"the ranks have different models: a weight of {fact}. {CAUSES}"
+            self._faults.note("different_models", text, Disagreement)
+        elif self._comm.rank in (0, rank) and not refusals.is_allowed("different_models"):
+            warn(f"parameter {fact}. {UNREDUCED}")  # it may be meant to, like a head for each rank
 
 
 def _can_sum(param: torch.Tensor) -> bool:
     return has_mean(values_of(param)) and param.itemsize > 1  # torch cannot sum float8
-
-
-def with_dataset(checksum: Checksum, comm: Comm) -> CombinedChecksum:
-    return CombinedChecksum(checksum, *checks.take_noted(comm))
 
 
 class ConsistencyCheck:
@@ -334,8 +341,6 @@ class ConsistencyCheck:
             return None
         checksum = self._hyperparameter_checksum(step, rounds)
         sample = self._drift.take()
-        if step == 0:
-            return with_dataset(checksum, self._comm)
         if sample is None:
             return checksum
         return CombinedChecksum(checksum, sample.checksum, sample.report)

@@ -39,7 +39,7 @@ from mpitrain.optim.options import (
     check_no_optimizer_in_backward,
     check_storage,
 )
-from mpitrain.optim.step_checks import SameBatchesCheck
+from mpitrain.optim.same_batches import SameBatchesCheck
 from mpitrain.optim.updates import heap
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.protocol import traits_of

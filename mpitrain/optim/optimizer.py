@@ -23,11 +23,11 @@ from mpitrain.comm import replicas
 from mpitrain.comm.metered import metered
 from mpitrain.comm.world import current
 from mpitrain.compressors.stats import Meter, Traffic
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.coordinator import Closure, Coordinator, ModelTensors
 from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful
-from mpitrain.optim.options import Options, check_options, warn_about_combination
+from mpitrain.optim.options import Options, check_momentum, check_options
 from mpitrain.runtime import handled
 from mpitrain.runtime import steps as process_steps
 from mpitrain.runtime.preemption import stop_flag
@@ -38,8 +38,8 @@ from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgu
 from mpitrain.utils.dynamo import as_called, pauses_compiler
 from mpitrain.utils.optimizer_list import SAVE_PER_RANK, has_known_step
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import never_compile, to_cpu
-from mpitrain.utils.user_code import warn
 
 _wrappers: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary()  # by id
 
@@ -182,7 +182,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._set_attributes(optimizer, comm or current(), options, scaler)
         replica = ModelTensors(optimizer, model)
         replica.check(options, self.comm.size)
-        warn_about_combination(options, optimizer, self.comm)
+        check_momentum(options, optimizer, self.comm)
         polling.possible = True  # the program may read `stop_requested`, even if rarely
 
         # From here on the ranks communicate.
@@ -227,8 +227,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             closure: As in torch. Its loss is averaged, so that all ranks decide alike.
 
         Raises:
-            Disagreement: The ranks called different collectives or used other hyperparameters.
-            UsageError: The optimizer is closed.
+            Disagreement: The ranks called different collectives, or differ in hyperparameters,
+                dataset or weights.
+            UsageError: The optimizer is closed, or all ranks train on the same batches.
         """
         closure = self._adopt_new_parameters(closure)
         parts = self._parts
@@ -239,6 +240,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             parts.mark_gradients_used()
         self._record_step(parts)
         self._parameter_check.compare_if_due(parts, every=self.check_every)
+        parts.strategy.faults.raise_noted()
         return result
 
     def _end_round_if_due(self, parts: Coordinator) -> None:
@@ -260,6 +262,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # compares this checksum.
         checksum = parts.consistency.checksum(self.steps, rounds)
         self.comm.control.finish(parts.gradients.lane.lane, checksum)
+        parts.same_batches.compare(parts.strategy.faults)
         self._save_requests.end_round()
         if not (parts.autotuner.over or rounds.local):
             parts.autotuner.step()
@@ -723,26 +726,25 @@ class DistributedOptimizer(torch.optim.Optimizer):
         strategy = parts.strategy
         plain = dict(state_dict)
         extra = plain.pop("mpitrain", None)
-        method = extra and strategy.state.unpack(extra["method"], warns=self.comm.rank == 0)
+        method = extra and strategy.state.unpack(extra["method"])
         packed_inner = method.pop("inner", None) if method else None  # see `_pack_for_dcp`
         is_filled_by_dcp = extra and "new" in extra and not plain.get("state")
         if is_filled_by_dcp and packed_inner is not None:
             plain["state"] = packed_inner
         elif self._dcp_skipped_state(plain):
-            strategy.checks.warn_once(
+            refuse(
+                "dropped_state",
                 "the wrapped optimizer's state, such as moments, was saved, but is not loaded, "
                 "because torch.distributed.checkpoint reads only the keys that a new optimizer "
-                "has: load it with optimizer.stateful().load(checkpoint_id, key)"
+                "has: load it with optimizer.stateful().load(checkpoint_id, key)",
             )
+        if extra is None and strategy.needs_steps and _has_named_keys(plain):
+            text = "get_state_dict() drops the state of compressor and synchronizer"
+            refuse("dropped_state", f"{text}: {USE_STATEFUL}")
         parts.update.load_state_dict(plain)
         if extra is not None:
             self.resume_plan(extra.get("plan", method.get("plan")))
             strategy.state.load_state_dict(method)
-        elif strategy.needs_steps and _has_named_keys(plain):
-            warn(
-                f"get_state_dict() drops the state of compressor and synchronizer: {USE_STATEFUL}",
-                ResultWarning,
-            )
 
     def _dcp_skipped_state(self, loaded: dict[str, Any]) -> bool:
         """Say whether DCP has loaded into a state dict of ours, and left its "state" empty.

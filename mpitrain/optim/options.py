@@ -14,8 +14,8 @@ from mpitrain.errors import UsageError
 from mpitrain.executors.runners.storage import has_storage
 from mpitrain.gradients import schedule as schedules
 from mpitrain.synchronizers import gossip
-from mpitrain.utils import user_code
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import has_optimizer_in_backward
 
 Options = dict[str, Any]  # by argument name; compressor and synchronizer are objects or None
@@ -136,8 +136,8 @@ def check_combination(options: Options, optimizer: torch.optim.Optimizer) -> Non
             )
 
 
-def combination_warning(options: Options, optimizer: torch.optim.Optimizer) -> str:
-    """Return why `options` train badly with `optimizer`, or "". Such combinations still run."""
+def describe_double_momentum(options: Options, optimizer: torch.optim.Optimizer) -> str:
+    """Return the fault and its remedy if compressor and Adam both have momentum, or else ""."""
     betas = [group.get("betas") for group in optimizer.param_groups]
     for codec in compressors.list_compressors(options["compressor"]):
         if not compressors.traits_of(codec).momentum:
@@ -151,11 +151,9 @@ def combination_warning(options: Options, optimizer: torch.optim.Optimizer) -> s
     return ""
 
 
-def warn_about_combination(
-    options: Options, optimizer: torch.optim.Optimizer | None, comm: Comm
-) -> None:
-    """Issue `combination_warning` on rank 0. A single rank does not compress, so it gets none."""
-    if optimizer is None or comm.rank != 0 or comm.size == 1:
+def check_momentum(options: Options, optimizer: torch.optim.Optimizer | None, comm: Comm) -> None:
+    """Raise UsageError if momentum would count twice. A single rank does not compress."""
+    if optimizer is None or comm.size == 1:
         return
-    if text := combination_warning(options, optimizer):
-        user_code.warn(text)
+    if text := describe_double_momentum(options, optimizer):
+        refuse("double_momentum", text)

@@ -1,6 +1,6 @@
-"""Ranks that have split their data by random numbers of their own are told, and only they."""
+"""Ranks that have split their data by random numbers of their own are stopped, and only they."""
 
-import warnings
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -19,6 +19,10 @@ from mpitrain.data import checks
 
 pytestmark = [pytest.mark.mpi(min_size=2)]
 LENGTH = 60
+
+
+def refused(is_refused, text):
+    return pytest.raises(mt.errors.Error, match=text) if is_refused else nullcontext()
 
 
 def generator(comm, alike):
@@ -58,7 +62,7 @@ def joined(comm, alike):
     "build, usual", [(subset, True), (subset, False), (tables, True), (Own, False), (joined, True)]
 )
 @pytest.mark.parametrize("alike", [True, False])
-def test_other_data_on_other_ranks_is_told_in_the_first_step(comm, build, alike, usual):
+def test_other_data_on_other_ranks_is_refused_in_the_first_steps(comm, build, alike, usual):
     """usual: read by our Sampler; else by that of torch.distributed, as ported programs do."""
     data = build(comm, alike)
     loader = (
@@ -68,8 +72,7 @@ def test_other_data_on_other_ranks_is_told_in_the_first_step(comm, build, alike,
     )
     net = torch.nn.Linear(1, 1)
     opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net, comm)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with refused(not alike, "rank 1 does not train on the data of rank 0.*random_split"):
         if not usual:
             mt.check_data(loader, comm)
         for number, (x,) in enumerate(loader):
@@ -77,9 +80,6 @@ def test_other_data_on_other_ranks_is_told_in_the_first_step(comm, build, alike,
             opt.step()
             if number == 2:
                 break
-    told = [str(one.message) for one in said if "random_split" in str(one.message)]
-    assert len(told) == (not alike and comm.rank < 2)
-    assert all("rank 1 does not train on the data of rank 0" in one for one in told)
 
 
 @pytest.mark.parametrize(
@@ -90,39 +90,33 @@ def test_other_data_on_other_ranks_is_told_in_the_first_step(comm, build, alike,
         (lambda comm: comm.rank, False, True),
     ],
 )
-def test_ranks_that_read_the_same_batches_are_told(comm, seed, shuffle, alike):
+def test_ranks_that_read_the_same_batches_are_refused(comm, seed, shuffle, alike):
     torch.manual_seed(seed(comm))
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with refused(alike, "the same batches"):
         mt.check_data(DataLoader(subset(comm, True), 4, shuffle=shuffle), comm)
-    told = ["the same batches" in str(one.message) for one in said]
-    assert sum(told) == (alike and comm.rank == 0)
 
 
 @pytest.mark.parametrize("differs", [None, "seed", "weights"])
 def test_a_weighted_sampler_with_the_same_draws_on_all_ranks_is_reported(comm, differs):
     weights = torch.arange(LENGTH) % comm.size == (comm.rank if differs == "weights" else 0)
     sampler = WeightedRandomSampler(weights, LENGTH, generator=generator(comm, differs != "seed"))
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with refused(differs is None, "the same batches.*weights="):
         mt.check_data(DataLoader(subset(comm, True), 4, sampler=sampler), comm)
-    told = [str(one.message) for one in said if "the same batches" in str(one.message)]
-    assert len(told) == (differs is None and comm.rank == 0)
-    assert all("weights=" in text for text in told)
 
 
-def test_the_loader_given_to_batches_is_checked(comm):
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_the_loader_given_to_batches_is_checked(comm, is_allowed):
+    if is_allowed:
+        mt.allow("different_data")
     sampler = mt.Sampler(LENGTH, 4, comm=comm)
     loader = DataLoader(subset(comm, False), batch_sampler=sampler)
     net = torch.nn.Linear(1, 1)
     opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net, comm)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with refused(not is_allowed, "random_split"):
         for _ in sampler.epochs(1):
             for _, (x,) in sampler.batches(loader, limit=3):
                 net(x).sum().backward()
                 opt.step()
-    assert sum("random_split" in str(one.message) for one in said) == (comm.rank < 2)
 
 
 @pytest.mark.filterwarnings("error")

@@ -52,6 +52,10 @@ def warned(comm, text):
     assert text in messages if text else not messages
 
 
+def refused(text):
+    return pytest.raises(mt.errors.UsageError, match=f"{text}.*allow.'dropped_state'")
+
+
 class Run:
     """As a Stateful, it holds the model and the torch optimizer."""
 
@@ -173,11 +177,11 @@ def test_a_save_that_mixes_the_ranks_is_reported(comm, folder, entry, method, st
 @pytest.mark.parametrize(
     "method, lost", [(["top_k", mt.LocalSGD(every=2)], "residuals"), ([None, DILOCO], "outer")]
 )
-def test_every_rank_reports_a_state_without_its_tensors(comm, folder, entry, method, lost):
+def test_every_rank_refuses_a_state_without_its_tensors(comm, folder, entry, method, lost):
     first, second = (Run(entry, *method, shards=1) for _ in range(2))
     dcp.save(first.train(2).method.full_state_dict(), checkpoint_id=folder)
     dcp.load(state := second.method.full_state_dict(), checkpoint_id=folder)
-    with pytest.warns(mt.errors.ResultWarning, match=f"finished rounds but has no {lost}"):
+    with refused(f"finished rounds but has no {lost}"):
         second.method.load_state_dict(state)
 
 
@@ -213,7 +217,7 @@ def test_activation_checkpointing_may_be_turned_on(folder):
 
 def test_get_state_dict_of_a_distributed_optimizer_is_reported(comm):
     run = Run("optimizer", None, DILOCO).train(2)
-    with warned(comm, "get_state_dict() drops"):
+    with refused("get_state_dict.. drops"):
         run.load_state_dict(run.state_dict())
 
 
@@ -221,7 +225,7 @@ def test_moments_that_were_on_a_gpu_are_reported(comm, folder):
     first = Run("optimizer", "int8").train(1)
     first.optimizer._parts.strategy.on_device = True
     dcp.save(first.parts(direct=True), checkpoint_id=folder)
-    with warned(comm, "was saved, but is not loaded"):
+    with refused("was saved, but is not loaded"):
         dcp.load(Run("optimizer", "int8").parts(direct=True), checkpoint_id=folder)
 
 
@@ -233,8 +237,12 @@ def test_moments_that_the_program_has_removed_stay_removed():
 
 def test_another_method_says_what_it_drops(comm, folder):
     dcp.save(Run("ddp", None, DILOCO).train(2).parts(), checkpoint_id=folder)
-    with warned(comm, "not read, as 'outer momentum'"):
-        dcp.load(Run("ddp", None, "local_sgd").parts(), checkpoint_id=folder)
+    parts = Run("ddp", None, "local_sgd").parts()
+    with refused("not read, as 'outer momentum'"):
+        dcp.load(parts, checkpoint_id=folder)
+    mt.allow("dropped_state")
+    with warned(comm, None):
+        dcp.load(parts, checkpoint_id=folder)
 
 
 @pytest.mark.parametrize("direct", [False, True])
@@ -274,8 +282,10 @@ def test_another_mesh_gets_all_but_the_factors(comm, folder, entry):
 def test_plain_shards_say_what_more_shards_drop(comm, folder, entry):
     dcp.save(Run(entry, None, DILOCO, shards=1).train(2).parts(direct=True), checkpoint_id=folder)
     second = Run(entry, None, DILOCO, shards=comm.size)
-    with warned(comm, "outer momentum are dropped"):
+    with refused("outer momentum are dropped"):
         dcp.load(second.parts(direct=True), checkpoint_id=folder)
+    mt.allow("dropped_state")
+    dcp.load(second.parts(direct=True), checkpoint_id=folder)
     assert second.method.state_dict()["rounds"]["steps"] == 2
 
 
@@ -403,7 +413,7 @@ def test_a_template_without_residuals_is_reported(comm, folder, entry, loads):
     dcp.load(
         parts := {"method": second.method.full_state_dict(), "run": second}, checkpoint_id=folder
     )
-    with warned(comm, "residuals"):
+    with refused("residuals") if loads else warned(comm, "residuals"):
         if loads:
             second.method.load_state_dict(parts["method"])
         second.train(1)
@@ -415,7 +425,7 @@ def test_moments_that_torch_does_not_read_are_reported(comm, folder, kind):
     dcp.save(first.parts(direct=True), checkpoint_id=folder)
     with warned(comm, None):
         second.optimizer.load_state_dict(second.optimizer.state_dict())
-    with warned(comm, "stateful().load(" if first.optimizer.state else None):
+    with refused(r"stateful\(\).load") if first.optimizer.state else warned(comm, None):
         dcp.load(second.parts(direct=True), checkpoint_id=folder)
     second.optimizer.stateful().load(folder, "method")
     torch.testing.assert_close(second.train(2).weights(), first.train(2).weights())

@@ -30,7 +30,7 @@ from mpitrain import compressors
 from mpitrain.comm.process_group import ProcessGroupComm, comm_of
 from mpitrain.errors import Disagreement, UsageError
 from mpitrain.gradients import arena
-from mpitrain.optim.hooks import registered
+from mpitrain.optim.hooks import missing_scaler
 
 SHARE = 0.05  # of top-k: less than a dense all-reduce on up to 20 ranks
 CLOSE = {"rtol": 0, "atol": 1e-6}  # top-k sends float32, and everything else is float64
@@ -271,7 +271,7 @@ def test_an_overflow_on_one_rank_leaves_the_residuals_untouched(group, with_opti
 def test_local_steps_look_for_an_overflow_only_at_first_and_after_a_skip(gloo, overflow, checks):
     model, optimizer = make(gloo)
     mt.register_synchronizer(model, optimizer, mt.LocalSGD(every=100))
-    spy = mock.patch.object(registered, "_all_finite", wraps=registered._all_finite)
+    spy = mock.patch.object(missing_scaler, "all_finite", wraps=missing_scaler.all_finite)
     with spy as all_finite, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         scaled_training(model, optimizer, torch.amp.GradScaler("cpu"), range(6), overflow)
@@ -280,11 +280,27 @@ def test_local_steps_look_for_an_overflow_only_at_first_and_after_a_skip(gloo, o
     assert all_finite.call_count == (checks if overflows else 2)
 
 
-def test_a_scaler_that_was_not_passed_is_named_at_its_first_overflow(group):
+def test_a_scaler_that_was_not_passed_is_named_after_its_first_overflow(group):
     model, optimizer = make(group)
     mt.register_compression(model, "top_k")
     with pytest.warns(UserWarning, match="pass scaler=scaler"):
         scaled_training(model, optimizer, torch.amp.GradScaler("cpu"), range(2), overflow=0)
+    assert values(model).isfinite().all()
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("method", [{"compressor": "top_k"}, {"synchronizer": "lean_diloco"}])
+def test_skipping_a_batch_with_nan_is_not_taken_for_a_scaler(comm, gloo, method):
+    model, optimizer = make(gloo)
+    register = mt.register_compression if "compressor" in method else mt.register_synchronizer
+    state = register(model, optimizer=optimizer, **method)
+    for step in range(5):
+        optimizer.zero_grad()
+        factor = math.nan if (step, comm.rank) == (2, 0) else 1.0
+        (loss_of(model, comm.rank, step) * factor).backward()
+        if comm.all_reduce(torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)).isfinite():
+            optimizer.step()
+    state.close()
     assert values(model).isfinite().all()
 
 
@@ -555,11 +571,11 @@ def test_the_model_can_be_copied_and_is_freed(gloo):
     assert state() is None
 
 
-def test_dgc_with_the_momentum_of_adam_warns_on_rank_0(gloo, recwarn):
+@pytest.mark.mpi(min_size=2)
+def test_dgc_with_the_momentum_of_adam_is_refused(gloo):
     model, _ = make(gloo)
-    mt.register_compression(model, "dgc", optimizer=torch.optim.AdamW(model.parameters()))
-    count = sum("counts twice" in str(warning.message) for warning in recwarn)
-    assert count == (dist.get_rank() == 0 and dist.get_world_size() > 1)
+    with pytest.raises(mt.errors.UsageError, match="counts twice"):
+        mt.register_compression(model, "dgc", optimizer=torch.optim.AdamW(model.parameters()))
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils._pytree import tree_leaves
 
 import mpitrain as mt
-from mpitrain.errors import UsageError
+from mpitrain.errors import Disagreement, UsageError
 from mpitrain.optim.consistency import DriftCheck
 
 DILOCO = mt.DiLoCo(every=4)
@@ -231,33 +231,32 @@ def test_a_teacher_that_is_not_frozen_stays_with_its_rank():
     assert run.model.teacher.equal(own)
 
 
-def test_a_replaced_optimizer_is_noticed_and_accumulation_is_not(start):
+def test_a_replaced_optimizer_is_refused_and_accumulation_is_not(start):
     run = start(DILOCO)
     run.train(range(4))
-    with warnings_with("no longer steps", 0):
-        for step in range(16):
-            run.backward(step)
+    for step in range(20):
+        run.backward(step)
     run.train(range(4))
     run.optimizer = torch.optim.SGD(run.model.parameters(), lr=0.1)
-    with warnings_with("no longer steps", 1):
-        run.train(range(32))
+    with pytest.raises(UsageError, match="no longer steps"):
+        run.train(range(20))
     run.method.synchronize()
     assert equal_on_all_ranks(run.weights())
 
 
-@pytest.mark.parametrize("start", ["optimizer"], indirect=True)
-@pytest.mark.parametrize("method", ["bsp", DILOCO], ids=repr)
-def test_only_equal_nonzero_gradients_mean_the_same_batches(start, method, monkeypatch):
-    monkeypatch.setattr("mpitrain.data.checks.dividing_samplers", {})  # of other tests
-    with warnings_with("same batches", 1):
-        start(method).train(range(20), rank=0)
-    with warnings_with("same batches", 0):
-        start(method).train(range(16), rank=0, factor=0.0)
-        run = start(method)
-        run.train(range(10), rank=0)  # a warm-up
-        run.train(range(6))
-        mt.Sampler(64, 2)
-        start(method).train(range(16), rank=0)
+def test_the_inner_loops_of_meta_learning_are_no_replaced_optimizer(start):
+    run = start(DILOCO)
+    outer, inner = run.optimizer, torch.optim.SGD(run.model.parameters(), lr=0.01)
+    for steps in 5, 20:
+        run.optimizer = inner
+        run.train(range(steps))
+        run.optimizer = outer
+        run.train([0])
+    for step in range(20):  # updates by hand
+        run.backward(step)
+        run.model[2].bias.data.add_(0.01)
+    run.method.synchronize()
+    assert equal_on_all_ranks(run.weights())
 
 
 def test_within_a_round_an_evaluation_warns_and_state_dict_does_not(start):
@@ -367,13 +366,25 @@ def test_a_model_that_merges_weights_is_evaluated_and_continues(start, trains_ba
 def test_one_weight_that_differs_is_noticed_and_named(comm, gloo, kind):
     run = Run(kind, gloo, compressor="int8")
     with closing(run.method):
-        with warnings_with("different models", 0):
-            run.train(range(20))
+        run.train(range(20))
         assert getattr(run.method, "in_sync", True)
         run.model[2].weight.data[17, 5] += 0.1 * (comm.rank == comm.size - 1)
-        with warnings_with(f"'2.weight' differs between rank 0 and rank {comm.size - 1}", 1):
+        text = f"'2.weight' differs between rank 0 and rank {comm.size - 1}"
+        with pytest.raises(Disagreement, match=text):
             run.train(range(45))
         assert not getattr(run.method, "in_sync", False)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("method", ["bsp", mt.LocalSGD(every=2)], ids=repr)
+def test_different_splits_are_refused_under_ddp(comm, gloo, method):
+    dataset = torch.utils.data.Subset(range(64), range(comm.rank, 32 + comm.rank))
+    sampler, run = mt.Sampler(32, 1), Run("ddp", gloo, method, "int8")
+    loader = torch.utils.data.DataLoader(dataset, batch_sampler=sampler)
+    with closing(run.method), pytest.raises(Disagreement, match="random_split"):
+        for _ in sampler.epochs(1):
+            for step, _ in sampler.batches(loader):
+                run.train([step])
 
 
 def test_rounds_with_different_results_are_noticed(comm, start):
@@ -385,7 +396,7 @@ def test_rounds_with_different_results_are_noticed(comm, start):
         if torch.is_tensor(leaf) and leaf.dim():
             leaf.mul_(1 + comm.rank)
     run.method.load_state_dict(state)
-    with warnings_with("different models", 1):
+    with pytest.raises(Disagreement, match="different models"):
         run.train(range(8))
 
 
@@ -404,7 +415,10 @@ def last_pass_unreduced(run, step):
 @pytest.mark.parametrize("backward", [inner_module, last_pass_unreduced])
 def test_steps_with_unreduced_gradients_are_noticed(gloo, kind, backward):
     run = Run(kind, gloo, compressor="int8")
-    with warnings_with("'0.weight'", 1), closing(run.method):
+    with (
+        pytest.raises(UsageError, match="unreduced gradients, first of '0.weight'"),
+        closing(run.method),
+    ):
         for step in range(8):
             run.optimizer.zero_grad()
             backward(run, step)
@@ -460,7 +474,7 @@ def test_saves_do_not_hide_a_resting_optimizer(gloo, monkeypatch):
     model = DDP(nn.Linear(2, 2), process_group=gloo)
     optimizers = [torch.optim.SGD([param], 0.1) for param in model.parameters()]
     method = mt.register_synchronizer(model, optimizers, DILOCO)
-    with closing(method), warnings_with("no round ends", 1):
+    with closing(method), pytest.raises(UsageError, match="no round ends"):
         for step in range(12):
             model(torch.ones(2)).sum().backward()
             optimizers[0].step()
@@ -528,7 +542,6 @@ def test_a_head_that_nothing_averages_is_noticed(comm, gloo, way, count):
     if "own" in way:
         nn.init.normal_(head.weight)  # its bias begins equal
     with warnings_with("Its gradients are not averaged", count):
-        warnings.simplefilter("error", mt.errors.ResultWarning)  # each rank may want its own
         for _ in range(10):
             head(body(torch.randn(8, 4))).square().mean().backward()
             for optimizer in optimizers:

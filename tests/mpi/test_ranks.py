@@ -31,10 +31,13 @@ def callers(gloo, shared_path, tmp_path, recwarn, monkeypatch):
             return verify_file(str(saver.save(1))).world_size > 1
 
     def check_data(comm):
-        mt.check_data(DataLoader(TensorDataset(torch.zeros(4))), comm=comm)
-        told = [any("same batches" in str(warning.message) for warning in recwarn)]
-        dist.broadcast_object_list(told)
-        return told[0]
+        try:
+            mt.check_data(DataLoader(TensorDataset(torch.zeros(4))), comm=comm)
+        except mt.errors.UsageError as error:
+            if "same batches" not in str(error):
+                raise
+            return True
+        return False
 
     def should_stop(comm):
         monkeypatch.setattr(stopping, "_monitors", {})

@@ -1,6 +1,7 @@
 """Several optimizers on one model, against one process that simulates the replicas."""
 
 import math
+from unittest import mock
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from torch.testing import assert_close
 import mpitrain as mt
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.optim.hooks import registered
+from mpitrain.runtime.preemption.signals import polling
 
 pytestmark = [pytest.mark.mpi, pytest.mark.long]
 FSDP = pytest.param("fsdp", marks=[pytest.mark.fsdp, pytest.mark.four_ranks])
@@ -96,7 +98,9 @@ def test_a_step_is_complete_when_all_have_stepped(entry):
     for step, numbers in together + in_turns + incomplete:
         train(model, [optimizers[number] for number in numbers], [step])
         assert method.in_sync == (step in (1, 6))
-    with pytest.warns(UserWarning, match="only some optimizers"):
+    with pytest.raises(UsageError, match="only some optimizers"):
+        method.state_dict()
+    with pytest.warns(match="only some optimizers"), mock.patch.object(polling, "stopping", True):
         method.state_dict()
     method.synchronize()
     assert_close(weights(model), simulate([together, in_turns, incomplete], entry))
@@ -143,12 +147,13 @@ def test_residuals_are_those_of_a_single_optimizer(synchronizer):
     assert_close(weights(many), weights(one), rtol=0, atol=0)
 
 
-def test_an_optimizer_that_never_steps_is_reported(comm, monkeypatch, recwarn):
+def test_an_optimizer_that_never_steps_is_refused(monkeypatch):
     monkeypatch.setattr(registered, "UNMATCHED_STEPS", 3)
     optimizers = pair(model := network("ddp"))
     mt.register_synchronizer(model, optimizers, DILOCO)
     train(model, optimizers[:1], range(3))
-    assert any("AdamW not once" in str(each.message) for each in recwarn) == (comm.rank == 0)
+    with pytest.raises(UsageError, match="AdamW not once"):
+        train(model, optimizers[:1], range(1))
 
 
 @pytest.mark.filterwarnings("error:.*differs between ranks")

@@ -7,7 +7,6 @@ includes what a compressor benchmark misses (hooks, residuals, cold caches), but
 import gc
 import time
 import timeit
-import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from math import inf
@@ -26,6 +25,7 @@ from mpitrain.comm.threaded import Collective, Rendezvous, Work
 from mpitrain.errors import UsageError
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.runtime.exit_hooks import thread_as_rank
+from mpitrain.utils.refusals import allow
 
 BUCKET_BYTES = 8 << 20
 SAMPLE_BYTES = 100 << 20  # of a larger model, only this much is timed
@@ -162,8 +162,8 @@ class DryRun:
             layer.number = gradient
         echo, samples = Echo(self._size, False, 1), []
         options |= {"schedule": "wait_free", "bucket_bytes": BUCKET_BYTES}
-        with thread_as_rank(), warnings.catch_warnings():
-            warnings.filterwarnings("ignore", ".*read the same batches")  # the ranks are an echo
+        allow("same_batches")  # the ranks are an echo
+        with thread_as_rank():
             inner = NoOpOptimizer(model.parameters(), {})
             optimizer = DistributedOptimizer(inner, model, threaded.Comm(echo, 0), **options)
             for _ in range(WARMUP + ROUNDS):

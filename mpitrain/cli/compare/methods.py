@@ -8,7 +8,7 @@ import torch
 
 from mpitrain.cli.common import method_spec, optimizers
 from mpitrain.errors import UsageError
-from mpitrain.optim.options import check_combination, combination_warning
+from mpitrain.optim.options import check_combination, describe_double_momentum
 
 
 class Variant(NamedTuple):
@@ -88,4 +88,4 @@ def check_method(name: str, method: Variant) -> str:
         raise UsageError(f"method {name!r}: {error}") from None
     options = {"schedule": "at_end", "compressor": None, "synchronizer": None, **method.options}
     check_combination(options, optimizer)
-    return combination_warning(options, optimizer)
+    return describe_double_momentum(options, optimizer)

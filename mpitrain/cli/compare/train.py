@@ -20,6 +20,7 @@ from mpitrain.comm import threaded
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.ssp import SSP
+from mpitrain.utils.refusals import allow
 
 TIMEOUT = 3600  # seconds: many ranks share the CPU, and a failed rank is noticed at once anyway
 adamw = optimizers.TABLE["adamw"].make
@@ -119,6 +120,7 @@ def train_rank(
     """Train one rank. The history is by global step: asynchronous ranks take more or fewer."""
     inner = SharedOptimizer(model, shared) if shared else make_optimizer(model.parameters())
     options = {"bucket_bytes": 1 << 20, "schedule": "at_end", **options}
+    allow("double_momentum")  # the table remarks on it
     optimizer = DistributedOptimizer(inner, model, comm, **options)
     losses: list[float] = []
     sent: list[float] = []

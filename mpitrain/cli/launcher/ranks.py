@@ -1,10 +1,10 @@
 """Runs a command on several ranks, and launches them if the process is not a rank yet."""
 
-import warnings
 from collections.abc import Callable
 
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
+from mpitrain.utils.refusals import allow
 
 
 def with_ranks(
@@ -13,7 +13,7 @@ def with_ranks(
     """Call `run(argv)` in a rank. Elsewhere call `check(argv)` and launch `python -m name`."""
     ranks, rest = _take_ranks(argv)
     if in_ranks():
-        warnings.filterwarnings("ignore", ".*read the same batches")  # timings use constant inputs
+        allow("same_batches")  # the data does not matter to a timing
         return run(rest)
     check(rest)
     from mpitrain.cli.launcher import main as launcher

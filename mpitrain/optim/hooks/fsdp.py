@@ -18,7 +18,7 @@ from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.replicas import broadcast_named, compare, differing
 from mpitrain.compressors.stats import Meter
 from mpitrain.config import check_choice
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.optim.hooks import fsdp_checkpoint
 from mpitrain.optim.hooks.fsdp_hook import ShardReducer
 from mpitrain.optim.hooks.fsdp_internals import checked_units
@@ -31,7 +31,8 @@ from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
 from mpitrain.utils.log import get_logger
-from mpitrain.utils.optimizer_list import OptimizerList, has_known_step, state_holders
+from mpitrain.utils.optimizer_list import has_known_step, state_holders
+from mpitrain.utils.refusals import refuse
 from mpitrain.utils.subclasses import drop_caches, is_wrapper
 from mpitrain.utils.torch_compat import RECOMPUTED_PREFIX, Unit, count_hooks
 from mpitrain.utils.user_code import warn
@@ -231,14 +232,13 @@ class FSDPState(RegisteredMethod):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict` or `full_state_dict`, on all ranks."""
-        warns = self.comm.rank == self._shard_comm.rank == 0
-        state_dict = unpack_shard(state_dict, self._place, warns)
+        state_dict = unpack_shard(state_dict, self._place)
         self._check_state_dict(state_dict)
         if "shard" not in state_dict:
             state_dict, problem = fsdp_checkpoint.own_stages(state_dict, self._names, self._origin)
-            if problem and warns:
+            if problem and self.comm.rank == self._shard_comm.rank == 0:
                 warn(problem)
-            state_dict = self._strategy.state.unpack(state_dict, warns)
+            state_dict = self._strategy.state.unpack(state_dict)
             state_dict = fsdp_checkpoint.split(state_dict, self._saved_as(state_dict), self._place)
         super().load_state_dict(state_dict)
 
@@ -317,11 +317,7 @@ def _check_local_step(optimizer: Any) -> None:
         is_muon = isinstance(each, getattr(torch.optim, "Muon", ()))  # since torch 2.9
         name = type(each).__name__
         if is_muon:
-            text = f"{name} multiplies matrices, {MIXES_REPLICAS}"
-            if isinstance(optimizer, OptimizerList):  # a single one was always accepted
-                raise UsageError(text)
-            if dist.get_rank() == 0:
-                warn(text, ResultWarning)
+            refuse("divided_optimizer", f"{name} multiplies matrices, {MIXES_REPLICAS}")
         elif not has_known_step(each):
             LOG.info("it is unknown whether %s multiplies matrices, %s", name, MIXES_REPLICAS)
 

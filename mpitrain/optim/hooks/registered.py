@@ -34,15 +34,12 @@ from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import MPITrainUserWarning, ResultWarning, UsageError
 from mpitrain.optim.consistency import Sample
 from mpitrain.optim.hooks.discarded_gradients import DiscardedGradients, all_cleared
+from mpitrain.optim.hooks.missing_scaler import MissingScalerCheck, all_finite
 from mpitrain.optim.method.dcp_state import Stateful, pack
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.optim.optimizer import DistributedOptimizer
-from mpitrain.optim.options import (
-    Options,
-    check_combination,
-    resolve_method,
-    warn_about_combination,
-)
+from mpitrain.optim.options import Options, check_combination, check_momentum, resolve_method
+from mpitrain.optim.step_checks import is_stopping
 from mpitrain.runtime import handled
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
@@ -52,13 +49,11 @@ from mpitrain.utils import registered_methods, torch_compat
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
 from mpitrain.utils.optimizer_list import OptimizerList, check_not_zero, members_of, parameters_of
+from mpitrain.utils.refusals import refuse
 from mpitrain.utils.user_code import warn
 
 _states: weakref.WeakSet[RegisteredMethod] = weakref.WeakSet()  # those with step hooks
-UNMATCHED_STEPS = 100  # of one optimizer while another rests; a GAN's critic takes fewer
-# Local backward passes that are checked at once for overflow. A GradScaler begins too high, and DDP
-# replaces its buckets after them, so that keeping those for a later check would cost memory.
-EARLY_CHECKS = 2
+UNMATCHED_STEPS = 100  # of one optimizer while another rests; a GAN's critic takes no more
 Parameters = dict[str, torch.nn.Parameter]
 
 
@@ -126,9 +121,9 @@ class RegisteredMethod:
         """Set up the method on `params`, which all ranks of `comm` hold. Collective."""
         self.comm = comm
         _check_communicator(comm, self._options)
-        warn_about_combination(self._options, self._optimizer, comm)
+        check_momentum(self._options, self._optimizer, comm)
         self._compare_options(comm)
-        self._scaler_check = _MissingScalerCheck(self._scaler, comm.rank)
+        self._scaler_check = MissingScalerCheck(self._scaler)
 
         self._cleanup = ExitStack()  # no callback may refer to this object
         self._release = weakref.finalize(self, self._cleanup.close)
@@ -228,6 +223,7 @@ class RegisteredMethod:
         if self._optimizer_steps.are_several and self._scales_loss():
             self._optimizer_steps.overflowed = not self._finite_on_all_ranks(gradients)
         if is_finite:
+            self._scaler_check.after_backward(gradients)
             self._keep_backward()
         else:
             self._discard_backward()
@@ -242,9 +238,9 @@ class RegisteredMethod:
     def _begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Prepare the method for the update of one optimizer."""
         strategy = self._strategy
-        self._prepare_update(args, kwargs)
         if not (self._optimizer_steps.any_has_begun() or strategy.rounds.local):
             strategy.drift.expect_message(self._optimizer)
+        self._prepare_update(args, kwargs)
         self._optimizer_steps.begin()
         with self._untoggled():
             strategy.rounds.begin()
@@ -258,10 +254,12 @@ class RegisteredMethod:
         is_counted = self._optimizer_steps.end(optimizer)
         if not is_counted:
             return
+        self._scaler_check.after_step(self._params)
         if self._optimizer_steps.all_have_stepped():
             with self._untoggled():
                 self._end_step()
-        self._warn_if_another_rests(optimizer)
+        self._check_none_rests(optimizer)
+        self._strategy.faults.raise_noted()
 
     @torch.no_grad()
     def _end_step(self) -> None:
@@ -315,11 +313,11 @@ class RegisteredMethod:
             return True
         is_finite = self._finite_on_all_ranks(gradients)
         if not is_finite and self._strategy.needs_scale:
-            self._scaler_check.warn_once("residuals are wrong whenever the loss scale changes")
+            self._scaler_check.suspect("residuals are wrong whenever the loss scale changes")
         return is_finite
 
     def _finite_on_all_ranks(self, gradients: list[torch.Tensor]) -> bool:
-        return _all_finite(gradients)  # they are averaged
+        return all_finite(gradients)  # they are averaged
 
     def _check_local_gradients(self, gradients: list[torch.Tensor]) -> bool:
         """Return False for an overflow in a local step. Without a scaler, few steps look for it."""
@@ -336,7 +334,7 @@ class RegisteredMethod:
 
         Returns whether the gradients of all ranks are finite. Collective.
         """
-        overflow = torch.tensor([float(not _all_finite(gradients))], device="cpu")
+        overflow = torch.tensor([float(not all_finite(gradients))], device="cpu")
         is_finite = not self.comm.all_reduce(overflow, "max").item()
         if not is_finite:
             for gradient in gradients:
@@ -368,6 +366,8 @@ class RegisteredMethod:
             is_ours = optimizer in members_of(self._given_optimizer)
             self._strategy.drift.sample(optimizer, others=is_ours)
             self._strategy.drift.expect_message(optimizer)
+            self._scaler_check.after_step(self._params)
+            self._strategy.faults.raise_noted()
 
     def _is_real_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Return False for the step by which torch.distributed.checkpoint creates optimizer state.
@@ -416,13 +416,14 @@ class RegisteredMethod:
             if not param.requires_grad and not was_frozen(optimized)
         ]
 
-    def _warn_if_another_rests(self, optimizer: Optimizer) -> None:
+    def _check_none_rests(self, optimizer: Optimizer) -> None:
         resting = self._optimizer_steps.count_unmatched(optimizer)
         if resting is not None:
-            self._strategy.checks.warn_once(
-                f"{type(optimizer).__name__} has stepped {UNMATCHED_STEPS} times and "
+            self._strategy.faults.note(
+                "idle_optimizer",
+                f"{type(optimizer).__name__} has stepped over {UNMATCHED_STEPS} times and "
                 f"{type(resting).__name__} not once, so no round ends and the replicas drift: call "
-                "step() of every optimizer, if need be without gradients"
+                "step() of every optimizer, if need be without gradients",
             )
 
     def _clear_step(self) -> None:
@@ -454,7 +455,7 @@ class RegisteredMethod:
 
     @property
     def in_sync(self) -> bool:
-        """False within a round of local steps, and after a warning that the replicas differ."""
+        """False within a round of local steps, and once the replicas were found to differ."""
         drift = self._strategy.drift
         within_step = self._optimizer_steps.stepped and not self._strategy.model_average.active
         return self._strategy.level and not (within_step or drift.fired or drift.in_doubt)
@@ -490,10 +491,11 @@ class RegisteredMethod:
         if self._discarded is not None:
             self._discarded.roll_back()
         if self._optimizer_steps.stepped:
-            warn(
-                "state_dict() lacks a step of only some optimizers: call synchronize() first",
-                ResultWarning,
-            )
+            text = "state_dict() lacks a step of only some optimizers: call synchronize() first"
+            if is_stopping(self.comm):
+                warn(text, ResultWarning)
+            else:
+                refuse("dropped_state", text)
         return self._strategy.state.state_dict()
 
     @handled.noting
@@ -560,7 +562,7 @@ class RegisteredMethod:
         """
         self._check_state_dict(state_dict)
         state = self._open().state
-        state.load_state_dict(state.unpack(state_dict, warns=self.comm.rank == 0))
+        state.load_state_dict(state.unpack(state_dict))
         self._optimizer_steps.stepped.clear()
         if self._discarded is not None:
             self._discarded.forget()
@@ -659,64 +661,13 @@ class _OptimizerSteps:
         return self._frozen.get(id(param), False)
 
     def count_unmatched(self, optimizer: Optimizer) -> Optimizer | None:
-        """Count a step. Return another optimizer if it has just rested for UNMATCHED_STEPS."""
+        """Count a step. Return another optimizer if it has just rested for too many."""
         self._unmatched[id(optimizer)] += 1
         resting = [member for member in self._members if id(member) not in self._unmatched]
         if not resting:
             self._unmatched.clear()
             return None
-        return resting[0] if self._unmatched[id(optimizer)] == UNMATCHED_STEPS else None
-
-
-class _MissingScalerCheck:
-    """Warns once of an overflow if the program has passed no GradScaler, since it may use one.
-
-    A check makes the host wait for the GPU. So in local steps, only the first EARLY_CHECKS backward
-    passes are checked at once. Later checks are postponed, and take place only if the program skips
-    the step. That is done only once, because some programs discard a backward in every step.
-    While a loaded residual waits to be carried over, each backward is checked at once.
-    """
-
-    def __init__(self, scaler: Any, rank: int) -> None:
-        self._rank = rank
-        self._warns = scaler is None
-        self._early_checks = EARLY_CHECKS if scaler is None else 0  # that remain
-        self._postpones = scaler is None
-        self._postponed: list[torch.Tensor] = []  # gradients of the last backward
-
-    def is_early(self) -> bool:
-        return self._early_checks > 0
-
-    def check(self, gradients: list[torch.Tensor]) -> bool:
-        """Return whether the gradients of a local step are finite, and warn if they are not."""
-        if self._early_checks:
-            self._early_checks -= 1
-        is_finite = _all_finite(gradients)
-        if not is_finite:
-            self.warn_once("a rank that skips a step misses the end of the round")
-        return is_finite
-
-    def postpone(self, gradients: list[torch.Tensor]) -> None:
-        if self._postpones:
-            self._postponed = gradients
-
-    def check_postponed(self) -> None:
-        """Call it when the program has skipped a step."""
-        if self._postponed:
-            self._postpones = False
-            self.check(self._postponed)
-
-    def drop_postponed(self) -> None:
-        self._postponed = []
-
-    def warn_once(self, consequence: str) -> None:
-        if self._warns:
-            self._warns = False
-            warn(
-                f"gradients on rank {self._rank} are not finite. With a GradScaler, pass "
-                f"scaler=scaler when you register the method; without it {consequence}",
-                ResultWarning,
-            )
+        return resting[0] if self._unmatched[id(optimizer)] == UNMATCHED_STEPS + 1 else None
 
 
 @cache
@@ -730,11 +681,6 @@ def _without_optimizer() -> weakref.WeakSet[RegisteredMethod]:
 
     register_optimizer_step_pre_hook(torch_compat.disable_dynamo(notify))
     return states
-
-
-def _all_finite(gradients: list[torch.Tensor]) -> bool:
-    sums = [x.sum(dtype=torch.promote_types(x.dtype, torch.float32)) for x in gradients]
-    return not sums or bool(torch.stack([x.to(sums[0].device) for x in sums]).isfinite().all())
 
 
 def torch_optimizer(optimizer: Any) -> Optimizer | OptimizerList:

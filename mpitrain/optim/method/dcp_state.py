@@ -15,11 +15,10 @@ import torch
 from torch import Tensor
 
 from mpitrain.compressors.error_feedback import STEPS_KEY
-from mpitrain.errors import ResultWarning
 from mpitrain.synchronizers.local_steps.replica import wide_dtype
 from mpitrain.utils.dtensors import is_dtensor
+from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import to_cpu, unwrapped_name
-from mpitrain.utils.user_code import warn
 
 USE_STATEFUL = "with torch.distributed.checkpoint, save and load the result of stateful()"
 OWN_KEYS = 64  # so many are always stored: DCP refuses a missing key, as of an added rank
@@ -100,10 +99,10 @@ def is_packed(state: StateDict) -> bool:
     return bool(state["names"]) and not isinstance(state["names"][-1], str)
 
 
-def unpack(state: StateDict, warns: bool, optional: Collection[str] = ()) -> StateDict:
+def unpack(state: StateDict, optional: Collection[str] = ()) -> StateDict:
     """Return what `pack` was given, and any other state dict as it is.
 
-    It does not warn if tensors of the kinds in `optional` were not read.
+    Raises UsageError if saved tensors were not read, except those of the kinds in `optional`.
     """
     if not is_packed(state):
         return state
@@ -117,11 +116,11 @@ def unpack(state: StateDict, warns: bool, optional: Collection[str] = ()) -> Sta
             kept.setdefault(kind, {})[key] = tensor
         elif kind not in optional:
             lost[kind] = f"{kind!r} of {key!r}"
-    if lost and warns:
-        warn(
+    if lost:
+        refuse(
+            "dropped_state",
             f"load_state_dict drops saved state that was not read, as {', '.join(lost.values())}: "
             "load it with the method that saved it, and save outside averaged_model()",
-            ResultWarning,
         )
     return {**state, **record["entries"], "names": names, "kept": kept}
 
@@ -144,19 +143,18 @@ def from_own_key(saved: StateDict, place: Sequence[int]) -> StateDict:
     return state if state and saved_at == list(place) else {}
 
 
-def unpack_shard(state: Any, place: Sequence[int], warns: bool) -> Any:
+def unpack_shard(state: Any, place: Sequence[int]) -> Any:
     """Return the state for shard `place`, unless `state` is from the file of another shard."""
     keys = list(under_own_key(None, place))
     if not isinstance(state, dict) or list(state.get("shards", ())) != keys:
         return state
     if own := from_own_key(state["shards"], place):
         return state | own if state["shard"][1] == place[1] else state
-    if warns:
-        warn(
-            f"the state was saved on {state['shard'][1]} shards and lacks those for {place[1]}, so "
-            f"residuals and outer momentum are dropped. To keep them {USE_STATEFUL}",
-            ResultWarning,
-        )
+    refuse(
+        "dropped_state",
+        f"the state was saved on {state['shard'][1]} shards and lacks those for {place[1]}, so "
+        f"residuals and outer momentum are dropped. To keep them {USE_STATEFUL}",
+    )
     return {**state, "kept": {}, "owner": None, "shard": place}
 
 

@@ -47,6 +47,7 @@ from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import state_holders
 from mpitrain.utils.pieces import StoredTensor, TensorPiece
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import unwrapped_name
 from mpitrain.utils.user_code import warn
 
@@ -321,9 +322,9 @@ class MethodState:
         """Return the result of `state_dict` in the form that `dcp_state` describes."""
         return pack(state, self.saved_template, **more) | self.per_rank(state)
 
-    def unpack(self, state: dict[str, Any], warns: bool) -> dict[str, Any]:
+    def unpack(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return what `pack` was given. DCP does not read the residuals that a save would clear."""
-        return unpack(state, warns, optional=self._cleared_kinds)
+        return unpack(state, optional=self._cleared_kinds)
 
     def per_rank(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return the entry that lets DCP store each rank's residuals, if nothing else differs."""
@@ -340,6 +341,8 @@ class MethodState:
         """Load what `state_dict` has returned. Parameters match by position, as in torch."""
         common = {key: value for key, value in state.items() if key not in ("ranks", "shards")}
         state = from_own_key(state.get("ranks", {}), self._place(state)) or common
+        if INCOMPLETE in state:
+            self._check_complete(state)
         names = dict(zip(state["names"], self._names, strict=False))
         owner = state["owner"]
         rank = self._comm.rank
@@ -352,8 +355,6 @@ class MethodState:
         self.averaged = owner is None
         if dropped and rank == 0:
             LOG.info("load_state_dict drops what this run does not use: %s", "; ".join(dropped))
-        if INCOMPLETE in state:
-            self._warn_if_incomplete(state)
         if owner not in (None, [rank, size]) and rank < 2:
             sharded = outer_momentum.OWNER_KEY in state["kept"].get(outer_momentum.KIND, {})
             lost = "local steps and outer momentum" if sharded else "residuals and local steps"
@@ -375,19 +376,16 @@ class MethodState:
         kinds = sorted({kind for kind, _ in self.saved_template})
         return [kind for kind in kinds if not state["kept"].get(kind, {}).keys() - {STEPS_KEY}]
 
-    def _warn_if_incomplete(self, state: dict[str, Any]) -> None:
-        """Warn if DCP has read counts into `state`, but no tensors.
-
-        Every rank warns, so that a filter that raises lets all of them load in another way.
-        """
+    def _check_complete(self, state: dict[str, Any]) -> None:
+        """Raise UsageError if DCP has read counts into `state`, but no tensors."""
         for kind in self._empty_kinds(state):
             if self._counts_rounds(state, kind):
                 what = kind if kind == outer_momentum.KIND else "residuals"
-                warn(
-                    f"the loaded state counts finished rounds but has no {what}, so zeros are "
-                    "used: dcp.load reads only the tensors that its template already has. Load "
-                    "this checkpoint with stateful().load(checkpoint_id, key), on all ranks",
-                    ResultWarning,
+                refuse(
+                    "dropped_state",
+                    f"the loaded state counts finished rounds but has no {what}: dcp.load reads "
+                    "only the tensors that its template already has. Load this checkpoint with "
+                    "stateful().load(checkpoint_id, key), on all ranks",
                 )
 
     def _counts_rounds(self, state: dict[str, Any], kind: str) -> bool:

@@ -46,7 +46,7 @@ from mpitrain.optim.method.model_average import ModelAverage, Named
 from mpitrain.optim.method.residual_carryover import ResidualCarryover
 from mpitrain.optim.method.save_checks import SaveChecks
 from mpitrain.optim.options import DEFERRED, Options
-from mpitrain.optim.step_checks import IdleOptimizerCheck
+from mpitrain.optim.step_checks import Faults, IdleOptimizerCheck
 from mpitrain.runtime.exit_hooks import on_shutdown
 from mpitrain.synchronizers.compat import CustomRounds, make_rounds
 from mpitrain.synchronizers.divided.division import NodeDivision, can_divide
@@ -342,13 +342,15 @@ class Strategy:
         trained = dict(zip(self._names, self._whole_params, strict=True))
         reduced = list(trained.values())
         noun = "replica" if self._dtensors else "rank"
-        self.drift = DriftCheck({**others, **trained}, reduced, comm, noun)
+        self.faults = Faults(comm)
+        self.drift = DriftCheck({**others, **trained}, reduced, comm, noun, self.faults)
         self._cleanup.callback(self.drift.close)
         self.checks = SaveChecks(reduced, self.drift.note_initial)
         self.checks.warns = comm.rank == 0
         self._cleanup.callback(self.checks.close)
         self.needs_steps = self.keeps_state or self._options["synchronizer"] is not None
-        self._idle = IdleOptimizerCheck(self._params if self.needs_steps and comm.size > 1 else ())
+        watched = self._params if self.needs_steps and comm.size > 1 else ()
+        self._idle = IdleOptimizerCheck(watched, self.faults)
         self._cleanup.callback(self._idle.close)
         # With a deferred update the gradients are still in flight at the step.
         self.sees_discards = self.keeps_state and self._options["schedule"] not in DEFERRED
@@ -526,6 +528,14 @@ class Strategy:
         ended_local_steps = round_ended and rounds.local
         if ended_local_steps and rounds.level and not rounds.uneven:
             self.drift.sample(self._optimizer, others=True)
+        if ended_local_steps and isinstance(rounds, LocalRounds) and rounds.optimizer_is_divided:
+            rounds.optimizer_is_divided = False
+            self.faults.note(
+                "divided_optimizer",
+                "the optimizer divides its state among the ranks, so with local steps each "
+                "parameter learns from the data of one rank only: use an optimizer that updates "
+                "all parameters on every rank, such as torch.optim.Muon",
+            )
 
     def zero_grad(self) -> None:
         """Discard the residuals of the backward passes after the last step."""

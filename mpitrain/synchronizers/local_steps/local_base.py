@@ -130,6 +130,7 @@ class LocalRounds(Rounds):
         self.extended_timeout = contextlib.ExitStack()
         self.checksum, self.checksums_differ = 0, False  # sent with the status; see `DriftCheck`
         self._coverage = StateCoverage(None if self.replaces_step else tools.optimizer)
+        self.optimizer_is_divided = False  # as `_coverage` has shown
 
     def begin(self) -> None:
         if self.local and not self._has_snapshot:
@@ -268,13 +269,7 @@ class LocalRounds(Rounds):
         self.checksums_differ = summary.checksums_differ
         if summary.divided_optimizer:
             self._coverage = StateCoverage(None)
-            if self._tools.comm.rank == 0:
-                warn(
-                    "the optimizer divides its state among the ranks, so with local steps each "
-                    "parameter learns from the data of one rank only: use an optimizer that "
-                    "updates all parameters on every rank, such as torch.optim.Muon",
-                    ResultWarning,
-                )
+            self.optimizer_is_divided = True
         if background is not None and next_event(summary) == END_ROUND:
             background.start()
         return summary

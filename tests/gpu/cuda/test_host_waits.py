@@ -4,8 +4,6 @@ A wait is a call of the driver that synchronizes, or a wait of mpitrain for a co
 the GPU's progress. It counts even if the GPU happens to be done already.
 """
 
-from contextlib import nullcontext
-
 import counted_steps
 import pytest
 import torch
@@ -81,10 +79,10 @@ def test_with_nccl_a_round_never_waits_for_the_gpu(comm, device, counters, monke
 
 
 @pytest.mark.parametrize("device", ["by_nccl"], indirect=True)
-def test_a_late_replica_check_still_warns(comm, device):
+def test_a_late_replica_check_still_raises(comm, device):
     net, x = model(device), device.on(batch(0, comm.rank)[0])
     with mt.DistributedOptimizer(KINDS["sgd"](net.parameters()), net) as optimizer:
-        with pytest.warns(match="different models") if comm.rank < 2 else nullcontext():
+        with pytest.raises(mt.errors.Disagreement, match="different models"):
             for _ in range(5):
                 net(x).mean().backward()
                 optimizer.step()

@@ -293,7 +293,7 @@ def the_hook_reads_its_replica_check_late():
     model = DistributedDataParallel(Model().cuda())
     state = mt.register_compression(model, "int8", optimizer=(optimizer := sgd(model)))
     model.module.first.bias.detach().add_(RANK)
-    with pytest.warns(match="different models"):
+    with pytest.raises(mt.errors.Disagreement, match="different models"):
         run_steps(model, optimizer, [*DATA[:, RANK].cuda()] * 2)
     state.close()
 

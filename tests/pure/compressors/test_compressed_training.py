@@ -196,8 +196,8 @@ def test_momentum_that_would_count_twice_is_refused():
         mt.DistributedOptimizer(sgd(network().parameters()), network(), compressor="dgc")
 
 
-@pytest.mark.parametrize("beta, momentum, count", [(0.9, 0.9, 1), (0.0, 0.9, 0), (0.9, 0, 0)])
-def test_adam_and_dgc_with_momentum_in_both_warn_once_and_train(beta, momentum, count):
+@pytest.mark.parametrize("beta, momentum, twice", [(0.9, 0.9, 1), (0.0, 0.9, 0), (0.9, 0, 0)])
+def test_adam_and_dgc_with_momentum_in_both_are_refused_unless_allowed(beta, momentum, twice):
     def program(comm):
         net = network()
         adam = torch.optim.AdamW(net.parameters(), betas=(beta, 0.99))
@@ -206,10 +206,11 @@ def test_adam_and_dgc_with_momentum_in_both_warn_once_and_train(beta, momentum, 
         opt.step()
         return opt.steps
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        assert run(3, program) == [1, 1, 1]
-    assert [w.filename for w in caught if "counts twice" in str(w.message)] == [__file__] * count
+    if twice:
+        with pytest.raises(UsageError, match="counts twice"):
+            run(3, program)
+        mt.allow("double_momentum")
+    assert run(3, program) == [1, 1, 1]
 
 
 def test_sparse_gradients_of_embeddings_stay_as_they_are():

@@ -10,7 +10,6 @@ from fake_device import on_device
 from mpitrain.compressors import DGC, TABLE, PowerSGD, RankContext, ResidualBuffer, Segment
 from mpitrain.compressors.error_feedback import ErrorFeedback, Spans
 from mpitrain.compressors.top_k import select
-from mpitrain.optim.step_checks import IdleOptimizerCheck
 from tests.pure.compressors.test_compressors import answered, normal
 
 RANKS, STEPS, MATRIX = 3, 2, 24 * 32
@@ -97,23 +96,6 @@ def test_a_second_pass_continues_a_finite_residual_without_waiting(fake, first_p
     buffer.begin(layout, adds=True)
     previous, _ = buffer.spans("kind", flat)
     assert not fake.waits and previous.tolist() == [expected] * 4
-
-
-def test_the_check_of_an_idle_optimizer_does_not_wait(fake, monkeypatch):
-    class Copy:
-        def __init__(self, tensor):
-            self.number = len(check._samples)
-
-        def result(self):
-            assert self.number < len(check._samples) - 1, "it is still on its way"
-            return torch.tensor(self.number)
-
-    monkeypatch.setattr("mpitrain.optim.step_checks.HostCopy", Copy)
-    param, check = on_device(torch.ones(4)), IdleOptimizerCheck([])
-    with pytest.warns(UserWarning, match="no longer steps"):
-        for _ in range(32):
-            check._count(param.add_(1))
-    assert not fake.waits
 
 
 def test_the_fake_counts_what_waits_on_a_gpu(fake):

@@ -1,5 +1,7 @@
 """An optimizer whose ranks each update some parameters, as the reference Muon does."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from methods import batch, loss_of, network, values
@@ -44,8 +46,7 @@ def train(net, optimizer):
 @pytest.fixture
 def warned(monkeypatch):
     texts = []
-    for module in "optim.method.save_checks", "synchronizers.local_steps.local_base":
-        monkeypatch.setattr(f"mpitrain.{module}.warn", lambda text, _: texts.append(text))
+    monkeypatch.setattr("mpitrain.optim.method.save_checks.warn", lambda x, _: texts.append(x))
     return texts
 
 
@@ -92,16 +93,16 @@ def test_in_dense_training_one_rank_alone_can_take_the_full_state_dict():
 
 
 @pytest.mark.parametrize("divided", [False, True])
-def test_local_steps_warn_of_it_but_not_of_unused_parameters(warned, divided):
+def test_local_steps_refuse_it_but_not_unused_parameters(divided):
     def program(comm):
         net, optimizer = start(comm, divided, synchronizer=mt.LocalSGD(every=2))
-        for step in range(4):
-            used = net if divided or comm.rank else net[0]
-            used(batch(comm.rank, step)).mean().backward()
-            optimizer.step()
+        with pytest.raises(UsageError, match="data of one rank") if divided else nullcontext():
+            for step in range(4):
+                used = net if divided or comm.rank else net[0]
+                used(batch(comm.rank, step)).mean().backward()
+                optimizer.step()
 
     run(3, program)
-    assert ["data of one rank" in text for text in warned] == [True] * divided
 
 
 def test_an_optimizer_in_state_resumes_with_the_random_generators(tmp_path):

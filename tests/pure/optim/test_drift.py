@@ -1,13 +1,20 @@
-"""Models that part are told, whatever has parted them; those that do not are let be."""
+"""Models that part are stopped, whatever has parted them; those that do not are let be."""
+
+from contextlib import nullcontext
 
 import pytest
 import torch
 
+import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.optim import consistency
 from mpitrain.optim.optimizer import DistributedOptimizer
 
 SIZE = 3
+
+
+def refusal():
+    return pytest.raises(mt.errors.Disagreement, match="different models: a weight of '")
 
 
 class Net(torch.nn.Module):
@@ -53,30 +60,43 @@ def nothing(net, rank, step):
     ],
 )
 @pytest.mark.long
-def test_models_that_part_are_told_once_and_named(monkeypatch, change, options, parts):
-    said = []
-    monkeypatch.setattr(consistency, "warn", lambda text, category: said.append(text))
+def test_models_that_part_are_refused_on_all_ranks(change, options, parts):
     torch.manual_seed(0)
     nets = [Net(**options) for _ in range(SIZE)]
 
     def program(comm):
         net = nets[comm.rank]
         opt = DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.01), net, comm)
-        for step in range(64):
-            opt.zero_grad()
-            net(torch.tensor([comm.rank, 3 + step % 3])).backward()
-            change(net, comm.rank, step)
-            opt.step()
+        with refusal() if parts else nullcontext():
+            for step in range(64):
+                opt.zero_grad()
+                net(torch.tensor([comm.rank, 3 + step % 3])).backward()
+                change(net, comm.rank, step)
+                opt.step()
 
     run(SIZE, program)
-    assert len(said) == 2 * parts  # on rank 0 and on the first other
-    assert all("the ranks have different models: a weight of '" in text for text in said)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("why", ["allowed", "stop"])
+def test_models_that_differ_train_on_if_that_is_allowed_or_a_stop_is_near(why):
+    def program(comm):
+        net = Net()
+        opt = DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.01), net, comm)
+        net.out.bias.data += comm.rank
+        comm.control.stop = why == "stop" and comm.rank == 0
+        for _ in range(6):
+            net(torch.tensor([comm.rank])).backward()
+            opt.step()
+        return opt.steps
+
+    if why == "allowed":
+        mt.allow("different_models")
+    assert run(SIZE, program) == [6] * SIZE
 
 
 @pytest.mark.long
 def test_each_block_of_a_large_parameter_is_compared_also_with_a_deferred_update(monkeypatch):
-    said = []
-    monkeypatch.setattr(consistency, "warn", lambda text, category: said.append(text))
     monkeypatch.setattr(consistency, "SAMPLE_ELEMENTS", 2048)
 
     def program(comm):
@@ -84,11 +104,11 @@ def test_each_block_of_a_large_parameter_is_compared_also_with_a_deferred_update
         sgd = torch.optim.SGD(net.parameters(), 0.0)
         opt = DistributedOptimizer(sgd, net, comm, schedule="priority")
         net.weight.data[40, 7] += comm.rank
-        for _ in range(34):
-            opt.zero_grad()
-            net(torch.full((64,), 1.0 + comm.rank)).sum().backward()
-            opt.step()
+        with refusal():
+            for _ in range(34):
+                opt.zero_grad()
+                net(torch.full((64,), 1.0 + comm.rank)).sum().backward()
+                opt.step()
         opt.close()
 
     run(2, program)
-    assert len(said) == 2
