@@ -58,7 +58,8 @@ def main(argv):
         raise UsageError(f"shared_run={shared!r}: {folder / template} does not use it; copy the "
                          "templates from mpitrain again")
     restarts.check_script(text, values, folder / template)
-    for warning in _warnings(run, options, text, "expand" in table):
+    _check_script(run, options, text)
+    for warning in _warnings(run, options, "expand" in table):
         print(f"mpitrain submit: {warning}", file=sys.stderr)
     if options.print or options.explain:
         if isinstance(sys.stdout, io.TextIOWrapper):
@@ -82,15 +83,23 @@ def main(argv):
     return submit(command, script, site.scheduler, options.chain)
 
 
-def _warnings(run, options, text, chose_expand):
-    """Yield what is allowed in the script `text`, but probably not meant."""
-    if plan.misread(options.time):
-        yield plan.misread(options.time)
+def _check_script(run, options, text):
+    """Raise UsageError if the job of the script `text` could not train as it is meant to."""
+    if not run.shared_run and "{shared_run}" in text:
+        raise UsageError(f"{{shared_run}} has no value: set shared_run in {options.config}")
+    hours, minutes, seconds = map(int, plan.clock(options.time).split(":"))
+    limit = 3600 * hours + 60 * minutes + seconds
+    if run.warn_seconds >= limit and re.search(r"(?m)^#(SBATCH --signal|BSUB .*-wt)", text):
+        raise UsageError(f"warn_seconds={run.warn_seconds} in a job of {limit} s: it would be "
+                         f"asked to stop as soon as it starts; lower warn_seconds in "
+                         f"{options.config}, or raise --time")
+
+
+def _warnings(run, options, chose_expand):
+    """Yield what is allowed, but probably not meant."""
     if options.array.isdigit() and (count := int(options.array)) > 1:
         yield (f"--array={count} is one task, with the index {count}; for {count} tasks give "
                f"--array=0-{count - 1}, or set shared_run if they train one model")
-    if not run.shared_run and "{shared_run}" in text:
-        yield f"{{shared_run}} stays literal; set shared_run in {options.config}"
     if run.spare_nodes and not (run.max_restarts or run.preflight):
         yield (f"spare_nodes={run.spare_nodes} stay idle; give --max-restarts, or set preflight = "
                "true")
@@ -99,11 +108,6 @@ def _warnings(run, options, text, chose_expand):
     if literal and not chose_expand:
         yield (f"$ and ~ stay literal in {', '.join(map(repr, literal))}; set expand = true in "
                f"{options.config} to expand them in the job, or expand = false to keep them")
-    hours, minutes, seconds = map(int, plan.clock(options.time).split(":"))
-    limit = 3600 * hours + 60 * minutes + seconds
-    if run.warn_seconds >= limit and re.search(r"(?m)^#(SBATCH --signal|BSUB .*-wt)", text):
-        yield (f"warn_seconds={run.warn_seconds} in a job of {limit} s: it is asked to stop as "
-               "soon as it starts; lower warn_seconds or raise --time")
     script = str(run.program[0]) if run.program else "-"
     expanded = plan.quote(script, run.expand) != plan.literal(script)  # known only in the job
     if not (script.startswith("-") or expanded or options.kind == "apptainer"
@@ -151,8 +155,7 @@ def _options(argv):
     add("config", metavar="CONFIG", help="what to run, a TOML file: see jobs/train_text.toml")
     add("--site", required=True, help="the name of a profile in jobs/sites/, or a TOML file")
     add("--nodes", type=int, help="number of nodes (default: CONFIG's nodes, or 1)")
-    add("--time", help="minutes, HH:MM:SS, or D-HH:MM:SS; 4:00 is four hours "
-        "(default: CONFIG's time, or 60)")
+    add("--time", help="minutes, HH:MM:SS, or D-HH:MM:SS (default: CONFIG's time, or 60)")
     add("--max-restarts", type=int, metavar="N", help="restart the ranks inside the job, up to N "
         "times, after one is lost (default: CONFIG's max_restarts, or 0)")
     add("--spare-nodes", type=int, metavar="S", help="in Slurm: allocate S more nodes, to replace "
@@ -173,6 +176,7 @@ def _options(argv):
     add("--jobs", help="the folder of templates (default: jobs/ here, or what was installed)")
     options = parser.parse_args(argv)
     check_at_least(options, chain=1)
+    plan.check_unambiguous(options.time or "")
     if options.array and not re.fullmatch(ARRAY, options.array):
         raise UsageError(f"--array={options.array!r}: give tasks, as 0-9, 1,3,5 or 0-9%2")
     return options

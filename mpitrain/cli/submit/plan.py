@@ -256,7 +256,7 @@ def slurm_time(text):
 
 
 def clock(text):
-    """Return a time as HH:MM:SS, of '90' (minutes), '4:00' (hours), '4:00:00' or '1-00:00:00'."""
+    """Return a time as HH:MM:SS, of '90' (minutes), '4:00:00' or '1-00:00:00'."""
     match = re.fullmatch(r"(?:(\d{1,9})-)?(\d{1,9})(?::(\d\d))?(?::(\d\d))?", text)
     parts = match.groups() if match else [0] * 4
     days, hours, minutes, seconds = (int(part or 0) for part in parts)
@@ -267,11 +267,12 @@ def clock(text):
     return f"{24 * days + hours:02}:{minutes:02}:{seconds:02}"
 
 
-def misread(text):
-    """Say what Slurm would take a time for, and we do not, '' if both are the same. Pure."""
-    if not re.fullmatch(r"\d+:\d\d", text):
-        return ""
+def check_unambiguous(text):
+    """Raise UsageError for a --time that Slurm reads as minutes, and LSF as hours. Pure."""
+    if not re.fullmatch(r"\d{1,9}:[0-5]\d", text):
+        return
     first, second = map(int, text.split(":"))
-    return (f"warning: --time={text} requests {first} h {second} min, but sbatch and the TOML key "
-            f"`time` read it as {first} min {second} s; write --time={text}:00 for hours or "
-            f"--time={first // 60}:{first % 60:02}:{second:02} for minutes")
+    if first or second:
+        raise UsageError(f"--time={text} may mean hours or minutes: write --time={text}:00 for "
+                         f"{first} h {second} min, or --time={first // 60}:{first % 60:02}:"
+                         f"{second:02} for {first} min {second} s")

@@ -156,7 +156,6 @@ def test_words_reach_the_program_as_they_were_written(words, expected):
     "text, expected",
     [
         ("90", "01:30:00"),
-        ("4:00", "04:00:00"),
         ("4:00:00", "04:00:00"),
         ("1-02:03:04", "26:03:04"),
         ("1-2", "26:00:00"),
@@ -167,15 +166,12 @@ def test_times_are_understood(text, expected):
     assert plan.clock(text) == expected
 
 
-def test_where_slurm_would_read_another_time_it_is_said_what_is_meant(capsys):
+def test_a_time_that_may_be_hours_or_minutes_is_refused(capsys):
     for text in ("90", "4:00:00", "1-2"):
         assert main([*ASK[1:], "--site", "lumi", "--time", text, "--print"]) == 0
         assert capsys.readouterr().err == ""
-    assert main([*ASK[1:], "--site", "lumi", "--time", "4:30", "--print"]) == 0
-    out, err = capsys.readouterr()
-    assert "--time=04:30:00\n" in out
-    assert "requests 4 h 30 min, but sbatch and the TOML key `time` read it as 4 min 30 s" in err
-    assert "--time=4:30:00 for hours or --time=0:04:30 for minutes" in err
+    with pytest.raises(UsageError, match="=4:30:00 for 4 h 30 min, or --time=0:04:30 for 4 min"):
+        main([*ASK[1:], "--site", "lumi", "--time", "4:30", "--print"])
 
 
 @pytest.mark.parametrize(
@@ -370,8 +366,9 @@ def test_nodes_time_and_account_come_from_the_configuration(capsys, project):
     out, err = printed(capsys, keys)
     assert "--nodes=3\n" in out and "--time=01:30:30\n" in out and "YOURS" not in out
     assert "'gone.py': no such script" in err and "warn_seconds" not in err
-    out, err = printed(capsys, keys, "--nodes", "2", "--time", "2")
-    assert "--nodes=2\n" in out and "warn_seconds=180 in a job of 120 s" in err
+    assert "--nodes=2\n" in printed(capsys, keys, "--nodes", "2")[0]
+    with pytest.raises(UsageError, match="warn_seconds=180 in a job of 120 s"):
+        printed(capsys, keys, "--time", "2")
 
 
 def test_the_tasks_of_an_array_cannot_share_a_run_directory(capsys, project):

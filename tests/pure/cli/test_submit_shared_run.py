@@ -71,10 +71,11 @@ def test_a_bare_number_counts_the_tasks(submit, given, meant):
     assert f"#SBATCH --array={meant}\n" in script and not errors
 
 
-def test_without_the_key_the_number_and_the_placeholder_stay_with_a_note(submit):
-    _, script, errors = submit("--print", "--array=8", shared_run="")
+def test_without_the_key_the_number_gets_a_note_and_the_placeholder_is_refused(submit):
+    _, script, errors = submit("--print", "--array=8", shared_run="", program=["train.py"])
     assert "#SBATCH --array=8\n" in script and "is one task" in errors and "--array=0-7" in errors
-    assert "train.py '{shared_run}'" in script and "{shared_run} stays literal" in errors
+    code, script, errors = submit("--print", shared_run="")
+    assert code and not script and "{shared_run} has no value" in errors
 
 
 @pytest.mark.parametrize(
