@@ -132,6 +132,17 @@ def device_backend(argument=None, variables=os.environ):
     return value and check_choice("MPITRAIN_DEVICE_BACKEND", value, DEVICE_BACKENDS)
 
 
+def accelerate_size(variables=os.environ):
+    """Return the number of ranks that Accelerate would see under torchrun or an mpiexec.
+
+    It is 1 under srun, whose shell may submit a job for GPUs with this environment.
+    """
+    names = ["OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE"]
+    names += ["PMI_SIZE"] * ("MPI_LOCALNRANKS" in variables)
+    names += ["WORLD_SIZE"] * ("TORCHELASTIC_RUN_ID" in variables)
+    return max((int(variables[x]) for x in names if variables.get(x, "").isdecimal()), default=1)
+
+
 def transport_defaults_wanted(variables=os.environ):
     """Say whether MPI is given our TCP settings: MPITRAIN_TRANSPORT_DEFAULTS. Local."""
     return _switch(variables, "MPITRAIN_TRANSPORT_DEFAULTS")

@@ -59,6 +59,9 @@ def main(argv):
     run_dir, attempts.own = launch.launched(), launch.attempt()
     relay.is_rank = bool(run_dir)
     launch.order_gpus()
+    launch.select_cpus_for_accelerate(me.size)
+    if run_dir:
+        launch.listen_on_loopback(me)  # before `export`, which sets MASTER_ADDR
     if argv[:1] == ["--"] and argv[1:]:
         _execute(me, argv[1:])
     launch.export(me)

@@ -12,7 +12,6 @@ import mpitrain as mt
 from devices import choose_device
 from task import batches, loss_of, make_optimizer, net
 
-# Without cpu=True, ranks on CPUs train independent copies.
 accelerator = Accelerator(cpu=choose_device().type == "cpu")
 model, optimizer = accelerator.prepare(net, make_optimizer())
 method = mt.register_compression(model, "int8", scaler=accelerator.scaler)

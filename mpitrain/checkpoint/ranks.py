@@ -1,4 +1,8 @@
-"""Decides when a checkpoint needs all ranks of torchrun, where `comm.ranks` finds only one."""
+"""Chooses the ranks of a checkpoint.
+
+Under torchrun and mp.spawn, it is usual that rank 0 alone saves, and a collective save would hang.
+So there each process works alone by default, until it passes something that needs all ranks.
+"""
 
 import itertools
 import time
@@ -6,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from mpitrain.checkpoint.contents import dtensors, methods, per_rank
-from mpitrain.comm import ranks
+from mpitrain.comm import ranks, world
 from mpitrain.comm.process_group import comm_of
 from mpitrain.config import environment
 from mpitrain.errors import UsageError
@@ -22,8 +26,11 @@ def find(comm: Any, together: bool = False) -> Any:
 
     together: All ranks of torchrun take part. Alone, each node could load another step.
     """
-    if comm is None and together and _torchrun_has_other_ranks():
-        comm = ranks.resolve(None) or comm_of()
+    if comm is None and not world.is_initialized():
+        if together and _torchrun_has_other_ranks():
+            comm = comm_of()
+        elif world.default_group() is not None and not 1 < torch_size() == ranks.mpi_size():
+            comm = "self"
     return ranks.find(comm)
 
 
@@ -33,7 +40,7 @@ def _torchrun_has_other_ranks() -> bool:
 
 def torch_size() -> int:
     """Return the size of torch's default process group, 1 if there is none."""
-    return ranks.rank_and_size(ranks.default_group() or "self")[1]
+    return ranks.rank_and_size(world.default_group() or "self")[1]
 
 
 def own_rank() -> int:
@@ -54,7 +61,7 @@ def await_others(directory: str) -> None:
     A program in which rank 0 saves alone would otherwise wait until torch's timeout. Only rank 0
     waits, so it may itself be late by any time.
     """
-    group, seconds = ranks.default_group(), environment().warn_after
+    group, seconds = world.default_group(), environment().warn_after
     store, key = store_of(group), f"mpitrain checkpoint call {next(_calls)}"
     store.add(key, 1)
     deadline = run_clock.now() + seconds

@@ -1,9 +1,7 @@
 """Finds the ranks that an argument `comm` stands for, for data, checkpoints and stopping.
 
 It is a Communicator, a torch process group, "self" for this process alone, or None. None means the
-ranks of `mpitrain.init`, or else torch's default group if an MPI launcher has started its ranks.
-Under torchrun and mp.spawn, released programs call on rank 0 only or give each rank its own data.
-So there None means this process, with a warning.
+ranks of `mpitrain.init`, or else torch's default group, whichever launcher has started them.
 """
 
 import sys
@@ -12,41 +10,42 @@ from typing import Any
 
 from mpitrain.comm import world
 from mpitrain.comm.alone import Alone
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.comm.world import default_group
+from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import exit_record
-from mpitrain.utils.user_code import warn
-
-REMEDY = (
-    "give it comm=torch.distributed.group.WORLD after init_process_group, or comm='self' if that "
-    "is intended"
-)
+from mpitrain.utils.refusals import refuse
 
 
-def resolve(comm: Any, *, together: bool = False, if_alone: str = "") -> Any:
+def resolve(comm: Any, *, if_alone: str = "") -> Any:
     """Return a Communicator or process group; None for this process alone. Local.
 
-    together: None means torch's default group under every launcher.
-    if_alone: What happens if None means one process of several, for the warning.
+    if_alone: What would happen if None meant one process of several. If given, that is refused.
     """
     if comm is not None:
         return None if isinstance(comm, str) and comm == "self" else comm
     if world.is_initialized():
         return world.current()
-    me = launch.identity()
-    group = default_group()
-    by_mpi = me.size > 1 and not launch.by_torchrun()  # below srun, torchrun's ranks are no tasks
-    if group is not None and (together or by_mpi and group.size() == me.size):
+    if (group := default_group()) is not None:
         return group
-    if me.size > 1 and (by_mpi or if_alone):
+    if mpi_size() > 1:
+        me = launch.identity()
         raise UsageError(
             f"this is rank {me.rank} of {me.size} and there is no Communicator yet: call "
-            f"mpitrain.init() first, or {REMEDY}"
+            "mpitrain.init() or init_process_group() first, or give comm='self' to work alone"
         )
-    rank, size = in_job()
-    if if_alone and size > 1:
-        warn(f"rank {rank} of {size} works alone, so {if_alone}; {REMEDY}", ResultWarning)
+    if if_alone and (size := launch.count_torch_processes()) > 1:
+        refuse(
+            "separate_processes",
+            f"{size} processes were started and there is no process group yet, so {if_alone}: "
+            "call torch.distributed.init_process_group() first",
+        )
     return None
+
+
+def mpi_size() -> int:
+    """Return the number of ranks that an MPI launcher has started, 1 under any other. Local."""
+    return 1 if launch.by_torchrun() else launch.identity().size  # srun may have started torchrun
 
 
 def find(comm: Any, **options: Any) -> Any:
@@ -81,12 +80,6 @@ def in_job() -> tuple[int, int]:
     if (rank := launch.torch_variables().get("RANK", "")).isdecimal():
         return int(rank), launch.torchrun_size()
     return launch.identity().rank, launch.identity().size
-
-
-def default_group() -> Any:
-    """Return torch's default process group, or None. It does not import torch."""
-    dist = sys.modules.get("torch.distributed")
-    return dist.group.WORLD if dist and dist.is_available() else None
 
 
 def _is_process_group(value: object) -> bool:

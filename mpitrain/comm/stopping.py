@@ -76,7 +76,7 @@ def should_stop(comm: Any = None) -> bool:
                 save(step + 1)
                 break
     """
-    key = ranks.resolve(comm, together=True) or StopMonitor  # None cannot be referenced weakly
+    key = ranks.resolve(comm) or StopMonitor  # None cannot be referenced weakly
     if key not in _monitors:
         _monitors[key] = StopMonitor(comm)
     monitor = _monitors[key]
@@ -100,7 +100,7 @@ def should_save(comm: Any = None) -> bool:
         if stop or mt.should_save() or step % 1000 == 0:
             checkpoints.save(step, model=model, optimizer=optimizer)
     """
-    monitor = _monitors.get(ranks.resolve(comm, together=True) or StopMonitor)
+    monitor = _monitors.get(ranks.resolve(comm) or StopMonitor)
     return monitor is not None and monitor.should_save()
 
 
@@ -121,7 +121,7 @@ class StopMonitor:
         clock: Callable[[], float] = time.time,
     ) -> None:
         alone = "should_stop may stop each rank at another step"
-        self.comm = comm = ranks.find(group, together=True, if_alone=alone)
+        self.comm = comm = ranks.find(group, if_alone=alone)
         self.outcome: outcome.Outcome | None = None  # set once `should_stop` has returned True
         self._clock = clock
         run_dir = config.environment().run_dir if comm.rank == 0 else ""

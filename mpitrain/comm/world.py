@@ -17,10 +17,12 @@ from mpitrain.executors.watchdog import clocks, neighbours
 from mpitrain.runtime import cpu_binding, exit_hooks, handled, launch, mpi_lifecycle, steps
 from mpitrain.runtime.preemption import signals
 from mpitrain.utils import rdma
+from mpitrain.utils.refusals import refuse
 
 _world = None  # the Communicator of this process, once initialised
 _sound = True  # whether all that were shut down were in order: then MPI can be ended
 _in_use = False  # from `connect` to `shutdown`: other ranks may be waiting for this one
+_is_single = False  # `init` has found one rank, and the program has not chosen that with `comm`
 _warned_of_tcp = False
 
 
@@ -40,9 +42,39 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None, d
 
     Raises:
         UsageError: If an argument is invalid, the ranks do not see each other, or one of them
-            cannot use NCCL.
+            cannot use NCCL. Without `comm`, also if several processes were started without MPI,
+            as by torchrun.
         Timeout: If a rank is missing. A hang in MPI_Init ends the process instead.
     """
+    global _is_single
+    is_new_default = _world is None and comm is None
+    if is_new_default and launch.by_torchrun():  # below srun, MPI_Init could hang
+        _refuse_separate(launch.count_torch_processes(), launch.identity().size)
+    _open(comm, timeout, debug, reproducible, trace, device_backend)
+    if is_new_default and _world.size == 1:
+        _is_single = True
+        _refuse_separate(launch.count_torch_processes())
+    return current()
+
+
+def _refuse_separate(started, connected=1):
+    """Raise UsageError if more processes were `started` than MPI has `connected`."""
+    if started > connected:
+        refuse("separate_processes",
+               f"{started} processes were started without MPI, as by torchrun or mp.spawn, so with "
+               "mpitrain.init() or hvd.init() each would train a model of its own: start the "
+               f"program with `mpitrain launch -n {started}`, or leave out init() and use DDP")
+
+
+def default_group():
+    """Return torch's default process group, or None. It does not import torch."""
+    dist = sys.modules.get("torch.distributed")
+    return dist.group.WORLD if dist and dist.is_available() else None
+
+
+def _open(comm=None, timeout=None, debug=False, reproducible=False, trace=None,
+          device_backend=None):
+    """Do `init`, whichever launcher has started this process."""
     global _world
     backend = config.device_backend(device_backend)
     if _world is not None:
@@ -231,16 +263,18 @@ def current():
     """Return the Communicator that `init` made; raises UsageError if there is none."""
     if _world is None:
         raise UsageError("no Communicator yet: call mpitrain.init() first")
+    if _is_single and (group := default_group()) is not None:  # it may be younger than `_world`
+        _refuse_separate(group.size())
     return _world
 
 
 @handled.noting
 def shutdown():
     """Finish pending work and free the Communicator, without finalizing MPI. Collective."""
-    global _in_use, _sound, _world
+    global _in_use, _is_single, _sound, _world
     if _world is None:
         return
-    world, _world, _in_use = _world, None, False
+    world, _world, _in_use, _is_single = _world, None, False, False
     sound, _sound = _sound, False  # until the end is reached
     engine = world._engine
     if engine.broken is None:
@@ -281,7 +315,7 @@ def renew(timeout, **options):
             with engine._lock:  # which changes nothing where it has failed itself
                 engine._break(Broken("another rank's Communicator has failed"))
             shutdown()
-    return init(timeout=timeout, **options)
+    return _open(timeout=timeout, **options)  # the backend compares the ranks with torch's
 
 
 def _trace(world, directory):

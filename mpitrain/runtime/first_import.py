@@ -33,9 +33,14 @@ def await_program() -> None:
 
 
 def _prepare() -> None:
+    from mpitrain import config
     from mpitrain.runtime import worker_signals
 
     worker_signals.install()  # a loader's workers may start before any call of ours
+    if (size := config.accelerate_size()) > 1:
+        from mpitrain.runtime import launch
+
+        launch.select_cpus_for_accelerate(size)
 
 
 class _Importer:

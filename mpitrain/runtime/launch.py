@@ -5,12 +5,14 @@ The launcher's variables are read here, but for MPITRAIN_* options (`config`) an
 see `start`.
 """
 
+import contextlib
 import multiprocessing
 import os
 import re
 import sys
 import zlib
 from dataclasses import dataclass
+from pathlib import Path
 
 from mpitrain.config import check_choice, gpu_order
 from mpitrain.errors import MPITrainRuntimeWarning, UsageError
@@ -25,7 +27,7 @@ from mpitrain.runtime import (
     transport_defaults,
 )
 from mpitrain.runtime.preemption import outcome
-from mpitrain.utils import rdma, shared_memory
+from mpitrain.utils import accelerators, rdma, shared_memory
 from mpitrain.utils.user_code import warn
 
 # launcher: the variables of rank, size, rank on this node, ranks on this node; first match wins,
@@ -197,6 +199,16 @@ def _is_heterogeneous(variables):
                for name in ("SLURM_HET_SIZE", "SLURM_PACK_SIZE"))
 
 
+def listen_on_loopback(me, environ=os.environ):
+    """Keep the ranks of a launch on one node from listening on the network. Local."""
+    if _is_one_node(me, environ):
+        transport_defaults.keep_local(environ)
+
+
+def _is_one_node(me, variables):
+    return me.source != "none" and me.size == me.local_size and not _is_heterogeneous(variables)
+
+
 def check_transport_defaults(MPI, comm):
     """Raise UsageError if only some ranks of the mpi4py `comm` have them. Collective."""
     transport_defaults.check(comm, os.environ, MPI.get_vendor()[0])
@@ -304,6 +316,14 @@ def export(me, environ=os.environ):
         environ["OMP_NUM_THREADS"] = str(max(1, cores() // sharing))
 
 
+def select_cpus_for_accelerate(size, environ=os.environ):
+    """Without an accelerator, make Accelerate join the `size` ranks; it would train copies."""
+    if size == 1 or "ACCELERATE_USE_CPU" in environ or not accelerators.is_installed("accelerate"):
+        return
+    if not accelerators.may_be_present(environ):
+        environ["ACCELERATE_USE_CPU"] = "true"
+
+
 def _job_cores():
     """Return how many cores the ranks of this node have together, however each is bound."""
     try:
@@ -359,10 +379,26 @@ def export_slurm(me, environ=os.environ):
     if me.size == me.local_size or not (by_srun or me.size % me.local_size):
         values |= {"SLURM_NODEID": me.rank // me.local_size,
                    "SLURM_NNODES": me.size // me.local_size}
+    if me.size == me.local_size:
+        values |= _step_variables(me.size, environ)
     if "SLURM_NTASKS" in environ:  # without it, Lightning asks MPI
         values |= {"SLURM_NTASKS": me.size, "SLURM_NPROCS": me.size,
                    "SLURM_NTASKS_PER_NODE": me.local_size}
     environ.update({name: str(value) for name, value in values.items()})
+
+
+def _step_variables(size, variables):
+    """Return what srun tells a step of `size` tasks on this node.
+
+    Not SLURM_STEP_ID: there is no step, and MPI and `allocation` would take it for srun's.
+    """
+    node = variables.get("SLURMD_NODENAME") or os.uname().nodename
+    values = {"SLURM_STEP_NUM_TASKS": size, "SLURM_STEP_TASKS_PER_NODE": size,
+              "SLURM_STEP_NUM_NODES": 1, "SLURM_STEP_NODELIST": node,
+              "SLURM_GTIDS": ",".join(map(str, range(size)))}
+    if "SLURM_JOB_GPUS" in variables and "SLURM_STEP_ID" not in variables:
+        values["SLURM_STEP_GPUS"] = variables["SLURM_JOB_GPUS"]
+    return values
 
 
 def attach_terminal(rank, environ=os.environ):
@@ -538,6 +574,8 @@ def rank_environment(settings, variables=os.environ):
     mine |= {"MPITRAIN_REQUEUED"}  # it tells of this launch, not of one that a rank makes
     mine |= {"MPITRAIN_FIRST_NODE", "SLURM_EXPORT_ENV"}  # the latter for the srun of --by or Hydra
     mine |= {"MASTER_ADDR", "MASTER_PORT"} if "MPITRAIN_LAUNCH" in variables else set()
+    if "MPITRAIN_LAUNCH" in variables and _is_one_node(identity(variables), variables):
+        mine |= transport_defaults.find_local(variables)  # the new ranks may be on several nodes
     theirs = {name: value for name, value in variables.items() if name not in mine
               and (not name.startswith(("PMI_", "PMIX_")) or "_MCA_" in name)}
     return {**settings, **theirs}
@@ -551,6 +589,35 @@ def by_torchrun(variables=os.environ):
 def torchrun_size(variables=os.environ):
     """Return the number of ranks of the torchrun that has started this process."""
     return _count(variables.get("WORLD_SIZE")) or 1
+
+
+def count_torch_processes(variables=os.environ):
+    """Return WORLD_SIZE if a launcher such as torchrun has set it for this process, else 1.
+
+    A rank's own children inherit the variables, and are no ranks.
+    """
+    size = torchrun_size(variables)
+    if size == 1 or "RANK" not in variables or is_child():
+        return 1
+    if "MPITRAIN_LAUNCH" in variables and not by_torchrun(variables):  # `export` has set them
+        return 1
+    return 1 if _descends_from_rank(variables) else size
+
+
+def _descends_from_rank(variables):
+    """Say whether an ancestor is a Python process that was started in the same place of the job.
+
+    A shell may lie between a launcher and its rank, and between a rank and its child.
+    """
+    names = "RANK", "WORLD_SIZE", "LOCAL_RANK", "TORCHELASTIC_RUN_ID"
+    place = {os.fsencode(f"{name}={variables[name]}") for name in names if name in variables}
+    parent = Path("/proc", str(os.getppid()))
+    with contextlib.suppress(OSError):
+        while place <= set((parent / "environ").read_bytes().split(b"\0")):
+            if (parent / "exe").readlink().name.startswith("python"):
+                return True
+            parent = Path("/proc", (parent / "stat").read_text().rpartition(")")[2].split()[1])
+    return False
 
 
 def torchrun_attempt(variables=os.environ):

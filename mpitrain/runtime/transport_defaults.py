@@ -2,6 +2,8 @@
 
 Both size a receive buffer by their own setting and trust the sender to have the same. So the
 decision depends only on what all ranks of a job have in common, and `check` compares the results.
+
+On one node, `keep_local` takes the listeners of MPI and gloo off the network instead.
 """
 
 import re
@@ -12,7 +14,7 @@ from typing import Any
 
 from mpitrain import config
 from mpitrain.errors import UsageError
-from mpitrain.utils import mpi_library
+from mpitrain.utils import accelerators, mpi_library, rdma
 
 MAX_RANKS = 128  # UCX can hold two segments for each peer: 64 MiB at this size
 # UCX also cuts long messages by this size when it sends. UCX_TCP_TX_SEG_SIZE gains nothing more.
@@ -22,6 +24,9 @@ OPEN_MPI = {
     f"OMPI_MCA_btl_tcp_{name}": str(257 << 10)
     for name in ("eager_limit", "rndv_eager_limit", "max_send_size")
 }
+LOOPBACK = dict.fromkeys(("FI_TCP_IFACE", "FI_SOCKETS_IFACE", "GLOO_SOCKET_IFNAME"), "lo")
+WHEEL_BTL = "tcp,sm,self"  # the launcher's setting; the unusual order tells it from a user's
+WHEEL_BTL_LOCAL = "sm,self"
 UCX_NAMES = re.compile(r"UCX_(TCP_)?[TR]X_SEG_SIZE")
 SITE_FILES = (  # below an installation's prefix
     "etc/ucx/ucx.conf",
@@ -40,6 +45,32 @@ def apply(variables: MutableMapping[str, str], size: int, local_size: int) -> No
         variables.update(UCX)
     if not any(name in settings for name in OPEN_MPI):
         variables.update(OPEN_MPI)
+
+
+def keep_local(variables: MutableMapping[str, str]) -> None:
+    """Add what keeps CPU ranks of one node off the network, unless the user or site has chosen."""
+    if not config.transport_defaults_wanted(variables) or accelerators.may_be_present(variables):
+        return
+    if "MASTER_ADDR" in variables and variables["MASTER_ADDR"] not in ("127.0.0.1", "localhost"):
+        return  # the program may meet the ranks of a launch on another node
+    settings = _settings(variables)
+    variables.update({name: value for name, value in LOOPBACK.items() if name not in settings})
+    if not settings.keys() & {"UCX_TLS", "UCX_NET_DEVICES"}:
+        # A site's Open MPI may insist on UCX, which it accepts only with an RDMA device.
+        variables.update({"UCX_TLS": "^tcp"} if rdma.active_ports() else {"UCX_NET_DEVICES": "lo"})
+    # Open MPI's TCP transport listens on all interfaces, whichever it is told to use.
+    btl = settings.get("OMPI_MCA_btl", "^")
+    if btl == WHEEL_BTL:
+        variables["OMPI_MCA_btl"] = WHEEL_BTL_LOCAL
+    elif btl.startswith("^") and "OMPI_MCA_btl" not in variables:
+        variables["OMPI_MCA_btl"] = f"^tcp,{btl[1:]}".rstrip(",")
+
+
+def find_local(variables: Mapping[str, str]) -> set[str]:
+    """Return the names of those `variables` that `keep_local` may have set."""
+    ours = LOOPBACK | {"UCX_TLS": "^tcp", "UCX_NET_DEVICES": "lo", "OMPI_MCA_btl": WHEEL_BTL_LOCAL}
+    names = {name for name, value in ours.items() if variables.get(name) == value}
+    return names | {"OMPI_MCA_btl"} if variables.get("OMPI_MCA_btl", "")[:4] == "^tcp" else names
 
 
 def check(comm: Any, variables: Mapping[str, str], vendor: str) -> None:

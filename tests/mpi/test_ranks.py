@@ -80,14 +80,12 @@ def test_all_take_the_same_values(comm, gloo, callers, name, kind):
 
 @pytest.mark.parametrize("name", NAMES[:4])
 @pytest.mark.parametrize("torchrun", [False, True])
-def test_without_init_all_take_part_or_it_is_said(
-    comm, callers, name, torchrun, monkeypatch, recwarn, caplog
+def test_without_init_all_take_part_but_checkpoints_under_torchrun(
+    callers, name, torchrun, monkeypatch
 ):
     monkeypatch.setattr(world, "is_initialized", lambda: False)
     if torchrun:
         monkeypatch.setenv("TORCHELASTIC_RUN_ID", "1")
         outside_mpi = world.launch.identity({})
         monkeypatch.setattr(world.launch, "identity", lambda: outside_mpi)
-    assert callers[name](None) != torchrun
-    told = " ".join([caplog.text, *(str(warning.message) for warning in recwarn)])
-    assert comm.rank > 1 or ("works alone" in told) == torchrun
+    assert callers[name](None) != (torchrun and name == "Checkpoints")

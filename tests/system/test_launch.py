@@ -83,10 +83,21 @@ def test_a_module_runs_like_a_script(run_launch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("program", [["-m", "torch.version"], "accelerator_alone.py"], ids=str)
-def test_ranks_that_use_torch_without_a_group_are_reported(run_launch, program):
-    ended = run_launch(2, program, variables={"CUDA_VISIBLE_DEVICES": ""})
+def test_ranks_that_use_torch_without_a_group_are_reported(run_launch):
+    ended = run_launch(2, ["-m", "torch.version"])
     assert ended.code == 0 and "the 2 ranks ran as independent copies" in ended.errors[-1], ended
+
+
+@pytest.mark.long
+def test_accelerate_joins_the_ranks_on_cpus(run_launch):
+    ended = run_launch(2, "accelerator_on_cpus.py", variables={"CUDA_VISIBLE_DEVICES": ""})
+    assert ended.code == 0 and not ended.errors, ended
+
+
+@pytest.mark.long
+def test_the_ranks_of_one_node_listen_on_the_loopback_only(run_launch):
+    ended = run_launch(2, "listeners.py", variables={"CUDA_VISIBLE_DEVICES": ""})
+    assert ended.code == 0 and sorted(ended.output) == ["[0] []", "[1] []"], ended
 
 
 @pytest.mark.long

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from mpitrain.cli.launcher import output
 from mpitrain.errors import UsageError
+from mpitrain.runtime.transport_defaults import WHEEL_BTL
 from mpitrain.utils import mpi_library
 
 CRAY = "Cray MPICH"  # which has no mpiexec of its own: srun starts its ranks
@@ -151,7 +152,7 @@ def local(mpiexec, library, ranks, cores, program, root=False, allocation=None):
         if library.version >= (5,):
             flags = ["--output", "tag", "--map-by", ":OVERSUBSCRIBE", "--bind-to", "none"]
             if library.wheel:  # another build may need other transports, such as smcuda for GPUs
-                settings["OMPI_MCA_btl"] = "self,sm,tcp"  # without it the start probes for a second
+                settings["OMPI_MCA_btl"] = WHEEL_BTL  # without it the start probes for a second
             settings["OMPI_MCA_osc"] = "^ucx"  # silences an error line at every window
         else:
             flags = ["--tag-output", "--oversubscribe", "--bind-to", "none"]

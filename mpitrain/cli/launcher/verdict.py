@@ -67,8 +67,7 @@ def settle(job, code, restarted=False):
     size = len(job.records.processes)
     if code == 0 and not (request or asked) and records.ended_alone(job.run_dir, size):
         say(f"the {size} ranks ran as independent copies; to train together, call mpitrain.init() "
-            "or torch.distributed.init_process_group(); with Accelerate on CPUs, export "
-            "ACCELERATE_USE_CPU=true")
+            "or torch.distributed.init_process_group(), or give Accelerate cpu=True")
     first = outcome.overruled(first, request)
     planned = code == 0 or (request is not None and request.verdict == REQUEUE)
     if first.verdict == REQUEUE and planned and not step:  # it may write checkpoints of its own

@@ -345,7 +345,7 @@ def test_only_a_library_that_pip_installed_is_a_wheel(tmp_path, monkeypatch):
 
 def test_open_mpi_5_gets_what_it_needs_and_4_what_it_can_stand():
     new, old = local("Open MPI", (5, 0, 11), 4, 2, True), local("Open MPI", (4, 1, 4), 4, 2, True)
-    assert new.settings["OMPI_MCA_btl"] == "self,sm,tcp"
+    assert new.settings["OMPI_MCA_btl"] == "tcp,sm,self"
     assert "OMPI_MCA_btl" not in old.settings  # 4.1 calls its shared memory vader: it would abort
     for made in (new, old):
         assert made.settings["OMPI_ALLOW_RUN_AS_ROOT_CONFIRM"] == "1"
