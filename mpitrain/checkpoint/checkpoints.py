@@ -7,7 +7,7 @@ import time
 from functools import partial
 
 from mpitrain import trace
-from mpitrain.checkpoint import ranks
+from mpitrain.checkpoint import inexact, ranks
 from mpitrain.checkpoint.agree import on_all, on_root
 from mpitrain.checkpoint.contents import (
     arguments,
@@ -28,6 +28,7 @@ from mpitrain.checkpoint.load import (
     open_verified,
     with_methods,
 )
+from mpitrain.checkpoint.lone_resume import LoneResume
 from mpitrain.checkpoint.reading.opening import Lister
 from mpitrain.checkpoint.save import MODES, begin, sources
 from mpitrain.checkpoint.save import save as save_now
@@ -43,7 +44,6 @@ from mpitrain.checkpoint.writing.background import Background
 from mpitrain.checkpoint.writing.gather import Gather
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.process_group import comm_of
-from mpitrain.comm.ranks import REMEDY, in_job
 from mpitrain.config import check_choice, environment
 from mpitrain.errors import (
     Broken,
@@ -59,7 +59,7 @@ from mpitrain.runtime import handled, launch, steps
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.utils import filesystem
 from mpitrain.utils.dtensors import reshard
-from mpitrain.utils.log import log_result
+from mpitrain.utils.refusals import refuse
 
 SLOW = 0.1  # seconds of waiting for an earlier save that are logged
 
@@ -84,6 +84,7 @@ class Checkpoints:
         comm: The ranks, as for `Sampler`. Under torchrun each process works alone by default,
             until it passes DTensors, a method's state or the optimizer of such a method. From then
             on all ranks of torch's default group take part, as they always do in `should_stop`.
+            Until then, `load` refuses to give a rank what was another's own.
         keep_every: Pin every step that is a multiple of this.
         coherent: Whether several nodes can safely write one file; if not, as on NFS, rank 0 writes
             alone. Default: True on Lustre, GPFS, local file systems and a single node.
@@ -146,8 +147,8 @@ class Checkpoints:
     Saving a ZeroRedundancyOptimizer:
         Its checkpoint also loads into the plain optimizer. To save from one rank alone, first
         call `consolidate_state_dict(to=rank)` on all ranks. Without that call, the save waits
-        for the other ranks until torch's timeout. The save warns if the optimizer's step counts
-        show that the consolidated state is stale; SGD has no such counts.
+        for the other ranks until torch's timeout. The save raises if the optimizer's step
+        counts show that the consolidated state is stale; SGD has no such counts.
 
         The first save of a consolidated state waits 5 s to learn whether the other ranks save
         too. A rank that comes later gets a `UsageError`. So if all ranks save, do not
@@ -235,7 +236,7 @@ class Checkpoints:
         self._step = 0        # of the last load, save or snapshot
         self._has_written = False  # since the last load; step 0 does not count
         self._differing = []  # tensors that differ between ranks, of which a warning has told
-        self._warned_of_blocking = self._warned_of_alone = False
+        self._warned_of_blocking = False
         self._coherent = coherent
         self._choose_writers()
         self._snapshots = None if local is None or launch.is_measuring() else Snapshots(
@@ -274,7 +275,8 @@ class Checkpoints:
         Raises:
             Diverged: If a trained parameter or its optimizer state holds NaN. The file is then the
                 only one in the subfolder `diverged`, and replaces or removes no checkpoint.
-            UsageError: If a value cannot be stored.
+            UsageError: If a value cannot be stored, or, once the file is written, if it is known
+                not to resume exactly.
             Disagreement: If the ranks differ in the step, or in names or shapes.
             SaveFailed: If writing fails, another running job saves in the directory, or the step
                 has a checkpoint with more parts. Older checkpoints stay intact.
@@ -286,7 +288,7 @@ class Checkpoints:
                              "background writer processes have no MPI; use mode='shared'")
         parts = self._parts_to_save(model, optimizer, scheduler, scaler, data, extra, state)
         if not launch.is_measuring():
-            with self._keeping_sound_snapshot():
+            with self._refusing_inexact(step), self._keeping_sound_snapshot():
                 self._save(step, parts, blocking)
             if hasattr(parts["data"], "check_saved"):
                 parts["data"].check_saved(self._finish)
@@ -361,6 +363,14 @@ class Checkpoints:
                 self._snapshots.save_newest()
             raise
 
+    @contextlib.contextmanager
+    def _refusing_inexact(self, step):
+        with inexact.collecting() as faults:
+            yield
+        if faults:
+            self._finish()
+            refuse(inexact.CASE, f"step {step} is saved, but {faults[0]}")
+
     def _gather_pieces(self, parts):
         if not self._keep_divided:
             divided.gather_pieces(parts, self._comm.size)
@@ -403,7 +413,7 @@ class Checkpoints:
         _check_step(step)
         steps.note_step(step)
         parts = self._parts_to_save(model, optimizer, scheduler, scaler, data, extra, state)
-        with self._keeping_sound_snapshot():
+        with self._refusing_inexact(step), self._keeping_sound_snapshot():
             return self._snapshot(step, parts)
 
     def _snapshot(self, step, parts):
@@ -473,7 +483,7 @@ class Checkpoints:
         if step is not None:
             _check_step(step)
         parts = self._parts(model, optimizer, scheduler, scaler, data, extra, state)
-        self._prepare(parts, is_training=is_resume(parts))
+        self._prepare(parts)
         with self._keeping_sound_snapshot():
             self._finish()
         return self._load(parts, verify, keep_settings, step, required)
@@ -486,6 +496,8 @@ class Checkpoints:
             data.follow_state(training)
         if hasattr(data, "follow_scheduler"):
             data.follow_scheduler(scheduler)
+        is_lone = self._may_join and is_resume(parts)
+        lone = LoneResume(self._directory, self._streams) if is_lone else None
         index, details = self._find(parts, verify, step)
         if index is None and required:
             self._refuse_empty()
@@ -494,7 +506,8 @@ class Checkpoints:
         self._step, self._has_written = index.step if index else 0, False
         if optimizer is not None or steps.current() is None:
             steps.note_loaded(index.step if index else 0)
-        self._apply(index, parts, keep_settings)
+        with lone.loading(index, parts) if lone and index else contextlib.nullcontext():
+            self._apply(index, parts, keep_settings)
         watch_optimizers(parts)
         if is_resume(parts):
             self._gone_back_to = step if index and index.step == step else None
@@ -612,7 +625,7 @@ class Checkpoints:
                 self._pruner.trust(index.name, verified=True)
         self._directory.record("loaded", index.name, ranks=self._comm.size, **details)
 
-    def _prepare(self, parts, is_training=True):
+    def _prepare(self, parts):
         """Reshard the model, and join the other ranks of torch if the arguments need them."""
         reshard(parts["model"])
         self._claims.rank = ranks.own_rank()
@@ -625,12 +638,6 @@ class Checkpoints:
             self._choose_writers()
         elif self._may_be_alone and not self._has_written:
             ranks.await_others(self._directory.path)
-        rank, size = in_job()
-        if is_training and self._may_join and size > 1 and rank < 2 and not self._warned_of_alone:
-            self._warned_of_alone = True
-            log_result(LOG, "rank %d of %d works alone, so a checkpoint in %s holds the state and "
-                       "random generators of one rank only; %s", rank, size,
-                       self._directory.path, REMEDY)
 
     def _choose_writers(self, required=False):
         """Check the directory on all ranks, and decide whether rank 0 writes alone."""

@@ -42,10 +42,11 @@ from mpitrain.checkpoint.settings import (
     plain,
     summarize,
 )
-from mpitrain.errors import Mismatch, MPITrainUserWarning, ResultWarning, UsageError
+from mpitrain.errors import Mismatch, UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils import filesystem
 from mpitrain.utils.log import get_logger
+from mpitrain.utils.refusals import refuse
 from mpitrain.utils.user_code import warn
 
 LOG = get_logger(__name__)
@@ -92,6 +93,7 @@ class Change(NamedTuple):
     on_resume: OnResume = OnResume.APPLIES
     setting: str = ""
     follows_ranks: bool = False  # the number of ranks has changed too, which may be the reason
+    is_of_dataset: bool = False
 
     def __str__(self) -> str:
         return self.text
@@ -266,7 +268,8 @@ class Experiment:
                     LOG.info("compared with the checkpoint, %s", text)
                 if difference.verdict is SettingVerdict.CHANGED:
                     is_refused = _is_refused(difference, policy.refused) and not follows_ranks
-                    changes.append(Change(text, is_refused, policy.on_resume, name, follows_ranks))
+                    kind = policy.on_resume, name, follows_ranks, policy.per_rank
+                    changes.append(Change(text, is_refused, *kind))
         return changes
 
     def _describe(self, difference: Difference) -> str:
@@ -289,14 +292,25 @@ def _is_refused(difference: Difference, refused: Refused) -> bool:
 
 
 def _judge_unfinished(changes: list[Change], path: str, advice: str, restarted: bool) -> None:
-    """Refuse other data or another model. A restart continues, as does a job of another size."""
+    """Refuse other data or another model.
+
+    A job of another size continues. So does a restart on the same dataset, because its other
+    settings may hold the job's scratch folder.
+    """
     mixed = [change for change in changes if change.on_resume is OnResume.MIXES]
     if not restarted and any(not change.follows_ranks for change in mixed):
         raise Mismatch(
             f"{path!r} is of a run with other data or another model: {summarize(mixed)}. Undo "
             f"the change, or name that checkpoint to continue from it anyway; {advice}"
         )
-    if mixed:
+    if of_dataset := [change for change in mixed if change.is_of_dataset]:
+        refuse(
+            "different_data",
+            f"this restart has other data than {path!r}: {summarize(of_dataset)}. Build the same "
+            "dataset in every start, with a seed for any random split",
+            Mismatch,
+        )
+    if mixed := [change for change in mixed if not change.is_of_dataset]:
         warn(
             f"resuming from {path!r}, although {summarize(mixed)}. The checkpoint's weights and "
             f"data position apply; {advice}"
@@ -310,17 +324,19 @@ def _judge_finished(
     refused = [change for change in changes if change.is_refused]
     minor = [change for change in changes if not change.is_refused]
     changes = refused if restarted else refused + minor  # those may hold the job's scratch folder
-    earlier_calls = _results[directory]
-    if earlier_calls:  # the number lets each fold's warning through Python's filter of repeats
-        text = f"this process has already finished that run (this is its start {earlier_calls + 1})"
-        changes = [*changes, Change(f"{text}, and each experiment needs its own directory")]
-    if not changes:
-        return
-    text = f"{path!r} may be of another experiment: {summarize(changes)}"
-    text += f". That run has ended, so nothing is trained; {advice}"
+    ending = f"That run has ended, so nothing is trained; {advice}"
+    text = f"{path!r} may be of another experiment: {summarize(changes)}. {ending}"
     if refused and not restarted:
         raise Mismatch(text)
-    warn(text, ResultWarning if earlier_calls else MPITrainUserWarning)
+    if _results[directory]:
+        fact = f"this process has already finished the run of {path!r}"
+        refuse(
+            "finished_run",
+            f"{fact}, and each experiment needs its own directory. {ending}",
+            Mismatch,
+        )
+    if changes:
+        warn(text)
 
 
 def optimizer_parts(optimizers: Sequence[Any], schedulers: Sequence[Any]) -> dict[str, Any]:

@@ -45,6 +45,7 @@ from mpitrain.errors import Damaged, Diverged, Mismatch, Unreadable, UsageError
 from mpitrain.synchronizers.local_steps import exit_check
 from mpitrain.utils import torch_compat
 from mpitrain.utils.filesystem import LookupCache
+from mpitrain.utils.refusals import refuse
 
 from_shared_run = WeakKeyDictionary()  # model -> the path of the checkpoint that it has loaded
 
@@ -235,7 +236,7 @@ def _check_generators(reader):
 
 
 def _check_rank_count(comm, reader, parts):
-    """Refuse to train on with rank 0's parameters in the place of other ranks' own."""
+    """Refuse to load rank 0's parameters in the place of other ranks' own."""
     saved = reader.index.world_size
     if not comm or comm.rank or comm.size == saved:
         return
@@ -243,12 +244,9 @@ def _check_rank_count(comm, reader, parts):
         text = f"{path} differed between the {saved} ranks that saved it"
         if per_rank.differ_by_rounding(reader):
             LOG.info("%s; all %d ranks load rank 0's", text, comm.size)
-        elif parts["optimizer"] is not None:
-            raise Mismatch(f"{text}, and there are {comm.size}: resume on {saved}, or leave out "
-                           "optimizer= to load rank 0's")
-        else:
-            LOG.warning("%s; all %d ranks load rank 0's. To give each rank its own, load on %d",
-                        text, comm.size, saved)
+        elif path.startswith("/model/") or parts["optimizer"] is not None:
+            refuse("dropped_state", f"{text}, and there are {comm.size}, which would all get rank "
+                   f"0's: resume on {saved}", Mismatch)
 
 
 def _own_buffers(comm, reader, parts):

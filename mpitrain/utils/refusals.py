@@ -10,6 +10,7 @@ CASES = (
     "divided_optimizer",
     "double_momentum",
     "dropped_state",
+    "finished_run",
     "idle_optimizer",
     "inexact_resume",
     "same_batches",

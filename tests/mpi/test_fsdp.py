@@ -548,7 +548,7 @@ def test_a_second_save_averages_only_the_state_that_has_changed(mesh):
     assert state.traffic.total - before < 100  # checksums
 
 
-def test_a_save_within_a_round_needs_no_method_and_mixes_no_replicas(mesh, shared_path, caplog):
+def test_a_save_within_a_round_needs_no_method_and_mixes_no_replicas(mesh, shared_path):
     saved, loaded = (build(mesh, None, mt.DiLoCo(every=2), seed) for seed in (0, 1))
     with mt.Checkpoints(shared_path) as checkpoints:
         checkpoints.save(1, model=train(*saved[:2], [0]))
@@ -562,7 +562,6 @@ def test_a_save_within_a_round_needs_no_method_and_mixes_no_replicas(mesh, share
             next(saved[0].parameters()).detach().to_local().fill_(torch.nan)
         with pytest.raises(mt.errors.Diverged):
             checkpoints.save(3, model=train(*saved[:2], [4]), optimizer=saved[1])
-    assert "the replicas differ" not in caplog.text
 
 
 def test_a_ranks_own_state_dict_resumes_within_a_round(mesh):

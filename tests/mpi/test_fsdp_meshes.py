@@ -235,14 +235,15 @@ def test_an_overflow_in_one_tensor_parallel_rank_leaves_no_residual(build):
     assert run.method.traffic.residual == 0
 
 
-def test_replicas_that_drift_are_noticed(build, recwarn, shared_path, caplog):
+def test_replicas_that_drift_are_noticed(build, recwarn, shared_path):
     run = build("tensor").register("bsp")
     run.model["0"].up.weight.detach().to_local().mul_(1 + run.method.comm.rank)
     assert not run.train(range(3)).method.in_sync
     assert any("'0.up.weight' differs" in str(x.message) for x in recwarn)
     with mt.Checkpoints(shared_path) as checkpoints:
-        checkpoints.save(1, model=run.model["0"].up)
-    assert ("the replicas differ" in caplog.text) == (dist.get_rank() == 0)
+        with pytest.raises(UsageError, match="step 1 is saved, but the replicas differ"):
+            checkpoints.save(1, model=run.model["0"].up)
+        assert checkpoints.load(model=run.model["0"].up) == 1
 
 
 def test_what_cannot_be_right_is_refused_on_all_ranks(build, mesh_of):

@@ -152,7 +152,6 @@ def test_ranks_of_gloo_find_each_other_and_hold_only_their_shards(environ, tmp_p
     torchrun = "--standalone" in launcher
     for name, size in {"group": 2, "one writer": 2, **({"alone": 1} if torchrun else {})}.items():
         assert verify_file(str(tmp_path / name / "step-00000001.h5")).world_size == size
-    assert ended.stderr.count("comm=torch.distributed.group.WORLD") == torchrun
     for rank in range(2):  # a whole tensor has mib / 4, and so has a rank's new momentum
         peaks = json.loads((tmp_path / f"peaks{rank}.json").read_text())
         assert peaks["save one writer"] < mib / 4

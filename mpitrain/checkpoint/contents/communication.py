@@ -23,6 +23,8 @@ from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.checkpoint.format.rawbytes import empty
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.storage.directory import LOG
+from mpitrain.errors import Mismatch
+from mpitrain.utils.refusals import refuse
 
 FOLDER = "/communication/"
 
@@ -47,19 +49,21 @@ def check(reader, optimizer):
         state = _read(reader, optimizer, lambda stored: reader.outline(stored.path)[0])
         if state is not None:
             optimizer.check_communication_state(state)
+    if not hasattr(optimizer, "load_communication_state"):
+        document = reader.document("communication")
+        rows = list(document["rows"]) if isinstance(document, dict) else []
+        if lost := rows[:1] or _kept(reader, document):
+            refuse("dropped_state", f"it holds compressor or synchronizer state ({lost[0]}), which "
+                   "this optimizer cannot load: pass a DistributedOptimizer with the compressor "
+                   "and synchronizer of the saved run", Mismatch)
 
 
 def restore(comm, reader, optimizer):
     """Give `optimizer` what it held on this rank, if the file has it and the optimizer takes it."""
     document = reader.document("communication")
-    rows = list(document["rows"]) if isinstance(document, dict) else []
     if isinstance(document, dict) and hasattr(optimizer, "resume_plan"):
         optimizer.resume_plan(document.get("plan"))
     if not hasattr(optimizer, "load_communication_state"):
-        if comm.rank == 0 and (lost := rows[:1] + _kept(reader, document)):
-            LOG.warning("%s holds compressor or synchronizer state (%s), which this optimizer "
-                        "cannot load: to keep it, pass a DistributedOptimizer with the compressor "
-                        "and synchronizer of the saved run", reader.index.name, ", ".join(lost))
         return
     state = _read(reader, optimizer, lambda stored: row_of(reader, stored, comm.rank, comm.size))
     if state is not None:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from mpitrain.checkpoint import inexact
 from mpitrain.checkpoint.agree import on_all
 from mpitrain.checkpoint.contents import dtensors, per_rank
 from mpitrain.checkpoint.contents.names import clean, unwrapped
@@ -22,8 +23,8 @@ from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Disagreement, SaveFailed
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import shard_position
-from mpitrain.utils.log import log_result
 from mpitrain.utils.optimizer_list import parameters_of
+from mpitrain.utils.refusals import is_allowed
 from mpitrain.utils.subclasses import data_of, is_quantized, plain_values
 
 WHOLE_BYTES = 1 << 20  # tensors that take no more together are compared in full
@@ -117,7 +118,7 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
     sampled: The `samples` of all ranks.
     """
     groups = _find_differing_groups(sampled)
-    _check_shards(groups, warns=comm.rank == 0)
+    _check_shards(groups)
     paths = _separate_replicated(comm, state) if "replicated" in groups else []
     _separate_buffers(comm, state, groups)
     return paths
@@ -132,12 +133,14 @@ def _find_differing_groups(sampled: list[dict[Any, int]]) -> set[Any]:
     return {group for group, values in checksums.items() if len(values) > 1}
 
 
-def _check_shards(differing_groups: set[Any], warns: bool) -> None:
+def _check_shards(differing_groups: set[Any]) -> None:
     """Report DTensors that differ, which cannot be saved per rank. Raises Disagreement."""
     shards = [group for group in differing_groups if isinstance(group, ShardGroup)]
-    replicas_differ = any(group.kind == REPLICAS for group in shards)
-    if replicas_differ and warns:  # not an error: a mixture is better than no checkpoint
-        log_result(LOG, "the replicas differ, so this checkpoint mixes their values")
+    if any(group.kind == REPLICAS for group in shards):
+        inexact.note(
+            "the replicas differ, so it mixes their shards: check that the gradients are averaged "
+            "over all replicas, and that all ranks make the same writes to the weights"
+        )
     submesh_paths = [group.first_path for group in shards if group.kind == SUBMESH]
     if submesh_paths:
         raise Disagreement(
@@ -191,7 +194,7 @@ def report(paths: list[str], parts: Mapping[str, Any], size: int) -> bool:
     equal = [param for name, param in trained.items() if name not in differing]
     if len(differing) <= len(equal) or getattr(optimizer, "state", {}).keys() & equal:
         differing &= _kept_equal(model, optimizer, size)
-    if not differing:
+    if not differing or is_allowed("different_models"):
         LOG.info("the ranks differ in %s, so each rank's values are saved", paths[0])
         return False
     LOG.warning(

@@ -9,12 +9,12 @@ from collections import OrderedDict
 
 import torch
 
+from mpitrain.checkpoint import inexact
 from mpitrain.checkpoint.contents.callables import without_callables
 from mpitrain.checkpoint.contents.optimizers import SavedOptimizers, whole_state_dict
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils import torch_compat
-from mpitrain.utils.log import log_result
 from mpitrain.utils.optimizer_list import is_zero, members_of, parameters_of
 from mpitrain.utils.torch_compat import unwrapped_name as clean
 
@@ -116,9 +116,8 @@ def optimizer_state(optimizer, model):
     state = whole_state_dict(optimizer)
     names_by_group = group_names(optimizer, model)  # after the collective: one rank may raise
     if "mpitrain" in state and not hasattr(optimizer, "full_state_dict"):
-        log_result(LOG, "optimizer=%s wraps a DistributedOptimizer, whose compressor and "
-                   "synchronizer state is not saved: pass the DistributedOptimizer",
-                   type(optimizer).__name__)
+        inexact.note(f"optimizer={type(optimizer).__name__} wraps a DistributedOptimizer, whose "
+                     "compressor and synchronizer state is left out: pass the DistributedOptimizer")
     names, groups = {}, []
     for group, called in zip(state["param_groups"], names_by_group, strict=True):
         names.update(zip(group["params"], called, strict=True))

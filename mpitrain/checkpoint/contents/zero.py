@@ -13,13 +13,13 @@ from zlib import crc32
 
 import torch.distributed as dist
 
+from mpitrain.checkpoint import inexact
 from mpitrain.checkpoint.agree import works_alone
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.utils import run_clock
 from mpitrain.utils.digests import digest
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.torch_compat import consolidated_shards, store_of, to_cpu
-from mpitrain.utils.user_code import warn
 
 KEY, WAIT_SECONDS = "mpitrain ranks that gather ZeRO", 5.0
 SAVED_ALONE = str(-(1 << 30))  # a count that stays negative when all ranks add to it
@@ -79,10 +79,9 @@ def _check_steps(optimizer: Any, shards: list[Any]) -> None:
         if state
     }
     if len(steps) > 1 or (steps and not any(shards)):
-        warn(
+        inexact.note(
             "the consolidated state of ZeroRedundancyOptimizer is older than the weights; "
-            + REMEDY.format(optimizer.rank),
-            ResultWarning,
+            + REMEDY.format(optimizer.rank)
         )
 
 

@@ -140,7 +140,7 @@ def test_what_does_not_fit_is_refused_before_anything_changes(tmp_path):
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
 
 
-def test_an_optimizer_without_place_for_them_goes_on_with_a_warning(tmp_path, caplog):
+def test_an_optimizer_without_place_for_them_is_refused(tmp_path):
     save(tmp_path, 1)
 
     def make(model, rank):
@@ -148,8 +148,8 @@ def test_an_optimizer_without_place_for_them_goes_on_with_a_warning(tmp_path, ca
         optimizer.taken = None
         return optimizer
 
-    assert load(tmp_path, 1, make) == [None]
-    assert "which this optimizer cannot load" in caplog.text
+    with pytest.raises(Mismatch, match="which this optimizer cannot load"):
+        load(tmp_path, 1, make)
 
 
 def test_a_file_without_them_is_loaded_and_nothing_given(tmp_path):

@@ -57,13 +57,15 @@ def test_each_rank_gets_its_expert_back(tmp_path, options, caplog):
     assert not caplog.text
 
 
-def test_experts_do_not_train_on_another_number_of_ranks(tmp_path, caplog):
+def test_experts_do_not_load_on_another_number_of_ranks(tmp_path, monkeypatch):
     with h5py.File(save(tmp_path, [build(0), build(1)])) as file:
         assert list(file["per_rank/tensors/model"]) == ["1.weight"]
     with pytest.raises(Mismatch, match="1.weight differed between the 2 ranks.*resume on 2"):
         load(tmp_path, 3)
+    with pytest.raises(Mismatch, match="dropped_state"):
+        load(tmp_path, 1, ["model"])
+    monkeypatch.setattr("mpitrain.utils.refusals._allowed", {"dropped_state"})
     assert load(tmp_path, 1, ["model"])[0]["model"] == contents(build(0))["model"]
-    assert "load rank 0's" in caplog.text
 
 
 def test_batch_norm_statistics_may_differ(tmp_path, caplog):

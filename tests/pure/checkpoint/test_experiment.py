@@ -4,6 +4,7 @@ import json
 import sys
 import warnings
 from argparse import Namespace
+from collections import Counter
 from dataclasses import make_dataclass
 from functools import partial
 from pathlib import Path
@@ -31,7 +32,7 @@ from mpitrain.checkpoint.experiment import (
     note_result,
     schedules_of,
 )
-from mpitrain.errors import Mismatch, ResultWarning, UsageError
+from mpitrain.errors import Mismatch, UsageError
 
 TRAINING, OTHER = (Refused.ALWAYS,), ()
 RATE, DATA = (Refused.ALWAYS, OnResume.REAPPLIED), (Refused.ALWAYS, OnResume.MIXES)
@@ -45,7 +46,7 @@ def describe(value=None, kind=TRAINING, name=None, ranks=2, data=None, **policy)
 
 
 def outcome(old, new, **options):
-    """Return "refused: TEXT", "alarmed: TEXT" for a ResultWarning, "warned: TEXT" or ""."""
+    """Return "refused: TEXT", "warned: TEXT" or ""."""
     options = {"finished": True, "automatic": True, "directory": "unused", **options}
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -59,8 +60,24 @@ def outcome(old, new, **options):
         except Mismatch as error:
             return f"refused: {error}"
     assert len(caught) <= 1
-    words = ["alarmed" if each.category is ResultWarning else "warned" for each in caught]
-    return f"{words[0]}: {caught[0].message}" if caught else ""
+    return f"warned: {caught[0].message}" if caught else ""
+
+
+def test_a_restart_refuses_another_split_of_the_data():
+    old, new = (describe(data=torch.utils.data.Subset(range(9), [index])) for index in (1, 2))
+    restart = {"finished": False, "restarted": True}
+    assert "allow('different_data')" in outcome(old, new, **restart)
+    assert not outcome(old, old, **restart)
+    mt.allow("different_data")
+    assert not outcome(old, new, **restart)
+
+
+def test_a_second_fold_in_the_directory_of_the_first_is_refused(tmp_path):
+    assert not outcome(describe(), describe(), directory=tmp_path)
+    note_result(tmp_path / "sub" / "..")
+    assert "allow('finished_run')" in outcome(describe(), describe(), directory=tmp_path)
+    mt.allow("finished_run")
+    assert not outcome(describe(), describe(), directory=tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -290,6 +307,7 @@ def test_only_a_restart_of_the_same_job_and_command_is_never_refused(job, monkey
     monkeypatch.setenv("MPITRAIN_RUN_DIR", str(tmp_path))
     start("7", 1)
     note_result(tmp_path)
+    monkeypatch.setattr("mpitrain.checkpoint.experiment._results", Counter())  # a new process
     assert start("7", 1) == start("8", 2) == start("7", 2, "other.py") == "refused"
     assert start("7", 2) != "refused"
 
@@ -300,14 +318,6 @@ def test_a_requeue_does_not_claim_a_directory_of_several_runs(tmp_path):
         note_result(directory)
     note_requeue(writes=True)
     assert is_restart(stage) and not is_restart(tmp_path)
-
-
-def test_each_further_start_in_a_process_has_a_warning_of_its_own(tmp_path):
-    texts = []
-    for _ in range(3):
-        texts.append(outcome(describe(), describe(), directory=tmp_path))
-        note_result(tmp_path / "sub" / "..")
-    assert texts[0] == "" and texts[1] != texts[2] and "its own directory" in texts[2]
 
 
 def test_describing_a_schedule_does_not_run_the_programs_own_state_dict():

@@ -82,7 +82,7 @@ def test_convert_keeps_the_state_of_every_method(tmp_path, option, method):
 
 
 @pytest.mark.long
-def test_a_wrapped_optimizer_keeps_its_method_state_or_warns(tmp_path, caplog):
+def test_a_wrapped_optimizer_keeps_its_method_state_or_raises_after_the_save(tmp_path):
     from accelerate.optimizer import AcceleratedOptimizer
 
     def program(comm):
@@ -98,12 +98,12 @@ def test_a_wrapped_optimizer_keeps_its_method_state_or_warns(tmp_path, caplog):
         checkpoints = mt.Checkpoints(tmp_path, comm=comm)
         path = checkpoints.save(1, model=model, optimizer=accelerated)
         assert checkpoints.load(model=model, optimizer=accelerated) == 1
-        assert "wraps a DistributedOptimizer" not in caplog.text
-        checkpoints.save(2, model=model, optimizer=other)
+        with pytest.raises(mt.errors.UsageError, match="2 is saved, but .*SimpleNamespace wraps"):
+            checkpoints.save(2, model=model, optimizer=other, blocking=False)
+        assert checkpoints.load(model=model) == 2
         return path
 
     assert "/documents/communication" in verify_file(run(1, program)[0]).datasets
-    assert "SimpleNamespace wraps a DistributedOptimizer" in caplog.text
 
 
 if __name__ == "__main__":

@@ -135,17 +135,14 @@ def test_that_check_starts_no_loader_and_passes_what_has_no_state_yet(checkpoint
     assert not caplog.messages and torch.equal(torch.get_rng_state(), before)
 
 
-def test_loading_only_a_model_needs_neither_other_ranks_nor_a_writable_directory(
-    tmp_path, caplog, monkeypatch
-):
+def test_loading_only_a_model_needs_no_writable_directory(tmp_path, caplog, monkeypatch):
     def refuse(*_):
         raise PermissionError(13, "Permission denied")
 
     model = nn.Linear(1, 1)
     mt.Checkpoints(tmp_path / "saved").save(1, model, sgd(model))
     (tmp_path / "empty").mkdir()
-    monkeypatch.setattr("mpitrain.checkpoint.checkpoints.in_job", lambda: (0, 2))
     monkeypatch.setattr("mpitrain.checkpoint.storage.directory.Directory.prepare", refuse)
     assert mt.Checkpoints(tmp_path / "saved").load(model) == 1 and not caplog.text
     mt.Checkpoints(tmp_path / "empty").load(model, sgd(model))
-    assert "works alone" in caplog.text and "only load() will work" in caplog.text
+    assert "only load() will work" in caplog.text

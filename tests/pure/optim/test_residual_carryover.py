@@ -247,8 +247,8 @@ def test_a_load_names_what_it_drops_once(before, after, dropped, tmp_path, caplo
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("code, tells", [(TOP, 1), ("int8", 0)])
-def test_a_plain_optimizer_says_that_it_takes_nothing(code, tells, tmp_path, caplog):
+@pytest.mark.parametrize("code", [TOP, "int8"])
+def test_a_plain_optimizer_drops_residuals_only_if_that_is_allowed(code, tmp_path):
     def save(comm):
         net = network()
         opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, compressor=code)
@@ -261,11 +261,11 @@ def test_a_plain_optimizer_says_that_it_takes_nothing(code, tells, tmp_path, cap
         mt.Checkpoints(tmp_path, comm=comm).load(model=net, optimizer=sgd(net.parameters()))
 
     run(2, save)
+    if code is TOP:
+        with pytest.raises(mt.errors.Mismatch, match=r"\(gradients\), which this optimizer cannot"):
+            run(2, load)
+        mt.allow("dropped_state")
     run(2, load)
-    assert [
-        "state (gradients), which this optimizer cannot load" in record.getMessage()
-        for record in caplog.records
-    ] == [True] * tells
 
 
 # -- back to before local steps ------------------------------------------------------------------

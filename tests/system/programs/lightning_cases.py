@@ -668,7 +668,7 @@ def requeued():
 
 
 def experiments():
-    """An edit applies or is refused, and a second fit in a process warns."""
+    """An edit applies or is refused, and so is a second fit in a process."""
 
     class Slower(Module):
         def configure_optimizers(self):
@@ -680,7 +680,7 @@ def experiments():
         return fit("sweep", kind(), method, loader, max_steps=max_steps, **options)
 
     run()
-    with warns("another experiment: this process [^;]* its own directory. That run has ended"):
+    with pytest.raises(mt.errors.Mismatch, match="this process has already finished"):
         run()
     for change, text in [
         ({"fold": 1}, "indices"),

@@ -454,7 +454,8 @@ def another_experiment_never_gets_the_old_model():
     assert (FOLDER / "changed" / "checkpoint-3").is_dir()
     train(other("sweep"))
     assert count_steps(other("sweep", seed=1, save_strategy="steps"), "") == 2
-    assert count_steps(other("sweep", seed=1), "each experiment needs its own directory") == 0
+    with pytest.raises(mt.errors.Mismatch, match="each experiment needs its own directory"):
+        train(other("sweep", seed=1))
     (frozen := other("sweep", seed=1, save_strategy="steps")).model.first.requires_grad_(False)
     on_rank_0(lambda: [shutil.rmtree(x) for x in (FOLDER / "sweep").glob("checkpoint-*")])
     train(other("sweep", seed=1))
@@ -941,7 +942,8 @@ def unusable_configurations_are_refused():
         return
     with pytest.raises(mt.errors.UsageError, match="eval_on_start=True"):
         train(trainer)
-    with pytest.raises(mt.errors.UsageError, match=f"{SIZE} ranks .* use_cpu=True"):
+    refusal = pytest.raises(mt.errors.UsageError, match=f"{SIZE} ranks .* use_cpu=True")
+    with mock.patch.dict(os.environ, ACCELERATE_USE_CPU="false"), refusal:
         train(make("refused", use_cpu=False))
 
 

@@ -1,10 +1,10 @@
 """Under torchrun, one or all ranks save a ZeroRedundancyOptimizer alone. The oracle is Adam."""
 
 import os
-import warnings
 from datetime import timedelta
 from zlib import crc32
 
+import lone_ranks
 import pytest
 import torch
 import torch.distributed as dist
@@ -30,7 +30,7 @@ def train(model, optimizers):
 
 
 def check(name, savers, to=None, stale=False, in_state=False):
-    """Return the warnings of the save."""
+    """Return the refusal of the save, or ''."""
 
     def parts(model, optimizers):
         named = {"state": dict(zip("ab", optimizers, strict=True))}
@@ -43,16 +43,20 @@ def check(name, savers, to=None, stale=False, in_state=False):
         train(*plain)
         for optimizer in run[1] if to is not None and not step else ():
             optimizer.consolidate_state_dict(to)
-    with warnings.catch_warnings(record=True) as told:
+    refusal = ""
+    try:
         if rank in savers:
             mt.Checkpoints(f"{name}{rank}").save(1, **parts(*run))
+    except mt.errors.UsageError as error:
+        refusal = str(error)
+        assert mt.Checkpoints(f"{name}{rank}").load(loaded[0]) == 1
     dist.barrier()
     if not stale or len(savers) > 1:
         mt.Checkpoints(f"{name}{savers[0]}").load(**parts(*loaded))
         train(*loaded)
         train(*plain)
         torch.testing.assert_close(loaded[0].state_dict(), plain[0].state_dict(), rtol=0, atol=0)
-    return "".join(str(each.message) for each in told)
+    return refusal
 
 
 def check_late_rank():
@@ -83,6 +87,7 @@ def check_method_needs_all_ranks():
     del os.environ["MPITRAIN_WARN_AFTER"]
 
 
+lone_ranks.check_without_group()
 dist.init_process_group("gloo", timeout=timedelta(seconds=60))
 rank = dist.get_rank()
 assert not check("first", [0], to=0)
@@ -92,5 +97,6 @@ assert not check("all-stale", [0, 1], to=0, stale=True)
 assert not check("second", [1], to=1, in_state=True)
 assert check("stale", [0], to=0, stale=True).count("older than the weights") == (rank == 0)
 check_method_needs_all_ranks()
+lone_ranks.check_with_group()
 assert not mt.should_stop()
 dist.destroy_process_group()
