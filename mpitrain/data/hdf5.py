@@ -22,7 +22,8 @@ from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding
 from mpitrain.data.hdf5_comparison import Comparison
 from mpitrain.data.hdf5_files import OPEN_FILES, FileLayout, OpenFile, open_file, probe, read
 from mpitrain.data.hdf5_names import find_backward_joins
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.errors import UsageError
+from mpitrain.utils import refusals
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
@@ -80,8 +81,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             or shared, if less than 1 GiB (5 % of a small disk) would stay free, if its copy stalls
             for 5 minutes, or if a key refers to other files.
         decode: True unpacks numbers by each file's netCDF (CF) attributes, such as `scale_factor`
-            and `_FillValue`, with NaN for missing values. False gives the stored values. So does
-            the default, but it warns if the file's own library would give others.
+            and `_FillValue`, with NaN for missing values. False gives the stored values. The
+            default refuses a packed array at once, and a missing value when it is read.
         keep_integers: With `decode=True`, whether unpacked integers with a fill value or valid
             range stay integers while none is missing, or are floats. Default: True.
         pad: Whether a netCDF variable that ends before its unlimited dimension is extended with
@@ -101,7 +102,9 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
 
     Raises:
         UsageError: A file cannot be opened, is being written, lacks a key or a source, or differs
-            from another in dtype, sample shape, enums, units or packing. With `comm`, on all ranks.
+            from another in dtype, sample shape, enums, units or packing. Or it is packed and
+            `decode` is not given, or windows join files that are out of order. With `comm`, on all
+            ranks. A read raises it for data that was never written.
 
     Example:
         ```python
@@ -119,25 +122,28 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         file, and in as much again of the other files together. If it finds one, all samples of
         that key are floats. One that is found later makes only its batch floats. A wrapper such as
         `ConcatDataset` can then mix dtypes in a batch, and a worker fails with "input types can't
-        be cast". `keep_integers=False`, or a `transform` to one dtype, prevents that. Integers
-        without an attribute such as `_FillValue` keep netCDF's default fill value as a number.
+        be cast". `keep_integers=False`, or a `transform` to one dtype, prevents that. In
+        integers without an attribute such as `_FillValue`, netCDF's default fill value is refused.
+        `allow("unwritten_chunks")` keeps it as a number.
 
     Checks of the files:
         Files are refused if they differ in sample shape, pandas columns, opaque tags, the names or
         values of enum members, or known units and time origins, such as `K` and `degC`. Other
         differences in `units`, `calendar` or `flag_*` get a warning, if both files have the
-        attribute. Without `decode=True`, dtype and packing must agree too, and different fill
-        values or valid ranges get a warning.
+        attribute. Without `decode=True`, dtype and packing must agree too. With `decode=False`,
+        different fill values or valid ranges get a warning. A virtual dataset whose sources differ
+        in units, or from it in packing, needs `allow("different_files")`.
 
-        A file is refused if it is truncated, locked by a writer, or in SWMR use. A writer that was
-        killed or holds no lock may cause only a warning. Unwritten chunks get a warning, unless the
-        array has an explicit `fillvalue`. Of more than 1,024 chunks, only the first and the last
-        are checked.
+        A file is refused if it is truncated, locked by a writer, or in SWMR use. One that its
+        writer has not closed needs `allow("unwritten_chunks")`. So does a read of an unwritten
+        chunk, unless the array has an explicit `fillvalue`. A virtual dataset with an unwritten
+        part is refused at once; of more than 1,024 chunks of a source, two are checked.
 
     Checks of the time coordinate:
         If windows join files, the constructor reads six values at each end of each file's
         coordinate. That is the netCDF coordinate or HDF5 dimension scale of the first axis, of the
-        first key that has one. It allows for time units, CF calendars and months.
+        first key that has one. It allows for time units, CF calendars and months. Windows across a
+        break need `allow("unordered_files")`.
 
         - A gap counts as a jump above 1.4 steps. With irregular steps, it must be three times the
           longest step.
@@ -161,10 +167,11 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
     """
 
     # The defaults are for older pickles.
-    _wants_raw = _sample_per_file = False
+    _wants_raw = _sample_per_file = _refuses_marks = False
     _wants_pad = True
     _row_offsets: tuple[int, ...] = ()  # of a window, from its first row
     _decoded_dtypes: Mapping[str, numpy.dtype[Any]] = {}  # by key
+    _allowed: frozenset[str] = frozenset()  # by the rank, for workers that do not inherit that
 
     def __init__(
         self,
@@ -183,8 +190,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
     ) -> None:
         self._owner = object()  # identifies this dataset's files in OPEN_FILES
         _check_arguments(keys, transform, decode=decode, keep_integers=keep_integers, pad=pad)
+        self._allowed = self._find_allowed()
         self._wants_pad = pad is not False
         self._wants_raw = decode is False
+        self._refuses_marks = decode is None  # values that an attribute marks as missing
         self._sample_per_file = bool(sample_per_file)
         self._row_offsets, span = _parse_window(window)
         self.keys = (keys,) if isinstance(keys, str) else tuple(keys)
@@ -207,7 +216,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         self._layouts = [file.layout for file in files]
         self._comparison = Comparison(self.keys, decode, keep_integers, pad)
         layouts = zip(self.paths, self._layouts, strict=True)
-        self._comparison.add({path: layout for path, layout in layouts if layout})
+        self._comparison.add({path: layout for path, layout in layouts if layout}, self._refuse)
         self._decoded_dtypes = dict(self._comparison.dtypes)
 
         # Number the rows and the samples. A file without a layout is one sample.
@@ -220,8 +229,18 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             self._check_times()
         self._copies = _stage(files, directory, comm)
 
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_allowed": self._find_allowed()}
+
+    def _find_allowed(self) -> frozenset[str]:
+        return self._allowed.union(filter(refusals.is_allowed, refusals.CASES))
+
+    def _refuse(self, case: str, text: str) -> None:
+        if case not in self._allowed:
+            refusals.refuse(case, text)
+
     def _check_times(self) -> None:
-        """Warn once of breaks between files; without coordinates, judge by the file names."""
+        """Refuse breaks between files; without coordinates, judge by the file names."""
         ends = {n: each.ends for n, each in enumerate(self._layouts) if each and each.ends}
         joins = []
         for a, b in pairwise(ends):
@@ -242,10 +261,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         alternative = "" if self._sample_per_file else ", or pass across_files=False"
         if breaks:
             advice = f"list the files in order of time, without gaps{alternative}"
-            warn(
-                f"{breaks[0]}, and windows join them (break 1 of {len(breaks)}); {advice}",
-                ResultWarning,
-            )
+            text = f"{breaks[0]}, and windows join them (break 1 of {len(breaks)}); {advice}"
+            self._refuse("unordered_files", text)
         else:
             self._check_names(list(ends) if are_comparable else [], alternative)
 
@@ -258,7 +275,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return reads_before and reads_after
 
     def _check_names(self, dated: list[int], alternative: str) -> None:
-        """Warn if the numbers in the names run backwards. The files `dated` are in order."""
+        """Refuse names whose numbers run backwards. The files `dated` are in order."""
         rows = pairwise(self._row_starts)
         paths = [path for path, (a, b) in zip(self.paths, rows, strict=True) if a < b]
         if len(dated) == len(paths) or find_backward_joins([self.paths[n] for n in dated]):
@@ -266,7 +283,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         if joins := find_backward_joins(paths):
             before, after = joins[0]
             advice = f"give a list of the files in order of time{alternative}"
-            warn(f"windows continue from {before!r} into {after!r}; {advice}", ResultWarning)
+            text = f"windows continue from {before!r} into {after!r}; {advice}"
+            self._refuse("unordered_files", text)
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -341,9 +359,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         columns: list[list[Any]] = [[] for _ in self.keys]
         for number, group in groupby(rows, lambda row: bisect_right(starts, row) - 1):
             own = [row - starts[number] for row in group]
-            datasets, layout, _ = OPEN_FILES.get(self._owner, number, self._open)
+            datasets, layout, _, guards = OPEN_FILES.get(self._owner, number, self._open)
             for index, column in enumerate(columns):
-                arrays = read(datasets[index], layout.shapes[index], own, self.paths[number])
+                guard = None if "unwritten_chunks" in self._allowed else guards[index]
+                arrays = read(datasets[index], layout.shapes[index], own, self.paths[number], guard)
                 column += [(array, layout.encodings[index]) for array in arrays]
         for key, column in zip(self.keys, columns, strict=True):
             if (dtype := self._decoded_dtypes.get(key)) is not None:
@@ -357,17 +376,20 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             yield [self._decode_stored(array, key, encoding, dtype) for array, encoding in column]
 
     def _decode_stored(self, array: Any, key: str, encoding: Encoding | None, dtype: Any) -> Any:
-        """Decode an array if it has a `dtype`; warn of what no attribute told the constructor."""
+        """Decode an array if it has a `dtype`; refuse missing values that stay numbers."""
         if self._wants_raw or not encoding:
             return array
         if dtype is not None:
             array = encoding.decode(array, dtype)
-        if encoding.prefilled and (array == encoding.default_fill).any():
-            advice = "replace them in `transform`" if array.dtype.kind != "f" else DECODE_ADVICE
-            warn(
-                f"{key!r} has missing values, as netCDF's fill {encoding.default_fill}; {advice}",
-                ResultWarning,
+        elif self._refuses_marks and encoding.attributes and encoding.has_marked_values(array):
+            raise UsageError(
+                f"{key!r} has missing values, by its {encoding.describe():.200}; {DECODE_ADVICE}"
             )
+        if encoding.prefilled and (array == encoding.default_fill).any():
+            text = f"{key!r} has missing values, as netCDF's fill {encoding.default_fill}"
+            if dtype is None and array.dtype.kind == "f":
+                raise UsageError(f"{text}; {DECODE_ADVICE}")
+            self._refuse("unwritten_chunks", f"{text}; pass decode=False, and replace them")
         return array
 
     def _rows_of(self, array: Any, key: str) -> list[Any]:
@@ -387,7 +409,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             file = file.with_stored_shapes()
         found = file.layout
         if expected is None:
-            self._comparison.add({self.paths[number]: found})
+            self._comparison.add({self.paths[number]: found}, self._refuse)
             return file
         if found.length < expected.length or found.types != expected.types:
             raise OSError(
@@ -400,8 +422,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 f"the units, packing, fill values or enums of {self.paths[number]!r} changed "
                 "after the dataset was created; create it again"
             )
-        if found.gaps and not expected.gaps:
-            warn(found.gaps[0], ResultWarning)
+        if not expected.gaps:
+            for gap in found.gaps:
+                if gap.case:
+                    self._refuse(gap.case, gap.text)
         return file
 
     def _open_copy_or_source(self, number: int) -> OpenFile:
@@ -580,11 +604,11 @@ def _stage(
     if directory is None:
         return [None] * len(files)
     sources = [file.source for file in files if file.source]
-    refusals = {}
+    reasons = {}
     for file in files:
         if file.source and file.layout and not file.layout.self_contained:
-            refusals[file.source] = NOT_SELF_CONTAINED
-    return staging.stage(sources, directory, refusals, comm)
+            reasons[file.source] = NOT_SELF_CONTAINED
+    return staging.stage(sources, directory, reasons, comm)
 
 
 def _gather(comm: Group, function: Callable[[], Any]) -> list[Any]:

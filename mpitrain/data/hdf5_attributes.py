@@ -80,6 +80,12 @@ class Encoding(NamedTuple):
                 missing |= exceeds(values, limit)
         return missing
 
+    def has_marked_values(self, stored: Any) -> bool:
+        """Return whether an attribute of an array that is not packed marks one of its values."""
+        if len(self.attributes) == 1 and "_FillValue" in self.attributes and not self.unusable:
+            return bool(numpy.count_nonzero(stored == self.attributes["_FillValue"][0]))  # faster
+        return bool(self.find_missing(stored).any())
+
     def _view(self, stored: Any) -> Any:
         is_unsigned = "_Unsigned" in self.attributes
         return stored.view(stored.dtype.str.replace("i", "u")) if is_unsigned else stored

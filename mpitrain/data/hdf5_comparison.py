@@ -5,7 +5,7 @@ A difference that is known to matter raises UsageError; one that may matter gets
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy
@@ -13,7 +13,7 @@ import numpy
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, MASKING, PACKING, Encoding
 from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, FileLayout
 from mpitrain.data.units import parse_units
-from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.utils.user_code import warn
 
 SEPARATE = "give each a dataset and transform of its own, and join them with ConcatDataset"
@@ -42,17 +42,23 @@ class Comparison:
         self.dtypes: dict[str, numpy.dtype[Any]] = {}  # of the keys to decode
         self._first: dict[tuple[str, str], tuple[object, str]] = {}  # by key and property
         self._notes: dict[object, str] = {}  # by topic, so that each is told once
-        self._told_of_gaps = False
 
-    def add(self, files: dict[str, FileLayout]) -> None:
-        """Compare files, by path, with each other and with all earlier ones."""
+    def add(self, files: dict[str, FileLayout], refuse: Callable[[str, str], None]) -> None:
+        """Compare files, by path, with each other and with all earlier ones.
+
+        `refuse(case, text)` is called for a fault that a program can allow.
+        """
         earlier_count = len(self._notes)
         for path, layout in files.items():
             self._check_file(path, layout)
+            for gap in layout.gaps:
+                if gap.case:
+                    refuse(gap.case, gap.text)
+                else:
+                    self._notes.setdefault("gap", gap.text)
         new_notes = list(self._notes.values())[earlier_count:]
         if new_notes:
             warn("\n".join(new_notes[:MAX_NOTES]))
-        self._warn_of_gaps([text for layout in files.values() for text in layout.gaps])
 
     def _check_file(self, path: str, layout: FileLayout) -> None:
         if layout.length == 0:  # it gives no samples, so its types and encodings do not matter
@@ -66,16 +72,6 @@ class Comparison:
         if not layout.cacheable:
             self._notes.setdefault(TOO_LARGE, f"reading one sample of {path!r} {TOO_LARGE}")
         self._note_padding(path, layout)
-
-    def _warn_of_gaps(self, gaps: list[str]) -> None:
-        """Warn once per dataset that data may be missing."""
-        if not gaps or self._told_of_gaps:
-            return
-        self._told_of_gaps = True
-        text = gaps[0]
-        if len(gaps) > 1:
-            text += f" (the first of {len(gaps)} files with a warning)"
-        warn(text, ResultWarning)
 
     def _note_conventions(self, layout: FileLayout) -> None:
         """Note values that the file's own library would convert, unless `decode` is False."""
@@ -169,8 +165,9 @@ class Comparison:
         packing = encoding.describe(without=MASKING)
         if found := self._differs(key, path, "packing", packing, text):
             raise UsageError(f"{key!r} has {found}; pass decode=True, or {SEPARATE}")
-        if found := self._differs(key, path, "masking", text, text):
+        if self._decode is None:  # the dataset refuses a missing value when it reads one
+            if encoding.attributes.keys() - set(MASKING):
+                raise UsageError(f"{key!r} in {path!r} has {text:.200}; {DECODE_ADVICE}")
+        elif found := self._differs(key, path, "masking", text, text):
             advice = "if any values are missing, pass decode=True"
             self._notes.setdefault((key, "masking"), f"{key!r} has {found}; {advice}")
-        if self._decode is None and encoding.attributes:
-            self._notes.setdefault(key, f"{key!r} in {path!r} has {text:.200}; {DECODE_ADVICE}")

@@ -31,6 +31,7 @@ from mpitrain.data.hdf5_attributes import (
     read_attributes,
 )
 from mpitrain.data.hdf5_times import Ends
+from mpitrain.data.units import parse_units
 from mpitrain.errors import UsageError
 from mpitrain.utils.private_names import lookup
 
@@ -53,7 +54,7 @@ class FileLayout(NamedTuple):
     self_contained: bool  # whether a copy of this one file would hold all samples
     # The defaults are for older pickles.
     encodings: tuple[Encoding | None, ...] = ()  # for each key
-    gaps: tuple[str, ...] = ()  # warnings of data that may be missing
+    gaps: tuple[storage.Gap, ...] = ()  # the first of each case; in older pickles, texts
     conventions: tuple[str, ...] = ()  # warnings of values that their own library would convert
     columns: tuple[str, ...] = ()  # for each key: see `find_columns`
     shapes: tuple[tuple[int, ...], ...] = ()  # for each key, of the whole array
@@ -80,6 +81,7 @@ class OpenFile(NamedTuple):
     datasets: list[h5py.Dataset]
     layout: FileLayout
     cache_nbytes: int
+    guards: list[storage.ChunkGuard | None]
 
     def with_stored_shapes(self) -> OpenFile:
         shapes = tuple(data.shape for data in self.datasets)
@@ -99,7 +101,8 @@ def open_file(
     try:
         layout, caches = _inspect(file, keys, cache_nbytes, whole, pad)
         datasets = [_with_cache(file, *pair) for pair in zip(keys, caches, strict=True)]
-        return OpenFile(datasets, layout, sum(cache.nbytes for cache in caches))
+        guards = [storage.ChunkGuard.of(dataset) for dataset in datasets]
+        return OpenFile(datasets, layout, sum(cache.nbytes for cache in caches), guards)
     except BaseException as error:
         file.close()  # or the traceback would keep it open
         if isinstance(error, OSError | KeyError | RuntimeError | TypeError):
@@ -108,7 +111,11 @@ def open_file(
 
 
 def read(
-    dataset: h5py.Dataset, shape: tuple[int, ...], rows: list[int], path: str
+    dataset: h5py.Dataset,
+    shape: tuple[int, ...],
+    rows: list[int],
+    path: str,
+    guard: storage.ChunkGuard | None = None,
 ) -> Iterator[Any]:
     """Yield arrays that together hold the sorted `rows`, in few calls. A row may be repeated.
 
@@ -123,6 +130,8 @@ def read(
         step = rows[stop] - rows[stop - 1] if stop < len(rows) else 0
         if not (step == 1 or step and takes_list) or stop - start == MAX_ROWS:
             piece = _read_piece(dataset, rows[start:stop], path, whole)
+            if guard is not None:
+                guard.check(piece[0] if whole else piece, rows[start])
             yield netcdf.pad(piece, dataset, (stop - start, *shape[1:])) if is_short else piece
             start = stop
 
@@ -226,7 +235,7 @@ def _inspect(
         cacheable=whole or all(map(_sample_fits_cache, stored)),
         self_contained=not uses_other_files and file.mode == "r",
         encodings=tuple(find_encoding(*pair) for pair in with_attributes),
-        gaps=tuple(gaps[:1]),
+        gaps=tuple({gap.case: gap for gap in reversed(gaps)}.values()),
         conventions=conventions,
         columns=tuple(find_columns(*pair) for pair in with_attributes),
         shapes=shapes,
@@ -289,11 +298,11 @@ def _key_refusal(file: h5py.File, key: str) -> UsageError:
 
 
 def _check_storage(
-    dataset: h5py.Dataset, gaps: list[str], parents: tuple[h5py.Dataset, ...] = ()
+    dataset: h5py.Dataset, gaps: list[storage.Gap], parents: tuple[h5py.Dataset, ...] = ()
 ) -> h5py.Dataset:
-    """Add warnings of missing data to `gaps`; return the dataset whose chunks a read decodes."""
+    """Add what may be wrong to `gaps`; return the dataset whose chunks a read decodes."""
     if not dataset.is_virtual:
-        gaps += storage.check_stored(dataset)
+        gaps += storage.check_stored(dataset, is_source=bool(parents))
         return dataset
     if dataset in parents:  # reading it would crash HDF5
         raise UsageError(f"{storage.locate(dataset)} is its own source; remove the cycle")
@@ -310,17 +319,22 @@ def _check_storage(
         if encoding is None:
             return source
         if _hides_encoding(virtual_encoding, source_encoding=encoding):
-            gaps.append(
+            text = (
                 f"{storage.locate(source)} has {encoding.describe():.200}, unlike the virtual "
                 "dataset that maps it; give the source files as paths, with decode=True"
             )
+            gaps.append(storage.Gap("different_files", text))
         if encoding.units:
             units.add(encoding.units)
         return source
 
     gaps += storage.check_virtual(dataset, open_source)
-    if len(units) > 1:
-        gaps.append(f"{storage.locate(dataset)} mixes units {sorted(units)}; convert its sources")
+    known = [unit for unit in map(parse_units, units) if unit is not None]
+    differ = any(unit != known[0] for unit in known)
+    if differ or len(units) > max(1, len(known)):
+        case = "different_files" if differ else ""
+        text = f"{storage.locate(dataset)} mixes units {sorted(units)}; convert its sources"
+        gaps.append(storage.Gap(case, text))
     return stored[0] if stored and stored[0].ndim == dataset.ndim else dataset
 
 

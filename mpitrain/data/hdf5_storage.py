@@ -1,24 +1,35 @@
 """Finds data that is not there, which HDF5 would read as zeros without an error.
 
 Data that is certainly missing raises UsageError. Where a sound file can look the same, the checks
-yield the text of a warning.
+yield a `Gap`, which a program can allow. `ChunkGuard` finds unwritten chunks when they are read.
 """
 
 from __future__ import annotations
 
 import fcntl
+import functools
 import itertools
 import math
 import os
 import resource
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
 
 import h5py
 
 from mpitrain.errors import UsageError
+from mpitrain.utils.refusals import refuse
 
 MAX_COUNTED_CHUNKS = 1024  # counting reads the whole chunk index
 BEING_WRITTEN = "another program or library is writing it; wait until it has closed the file"
+SPARSE = "finish writing it, or create it with a `fillvalue` if it is meant to be sparse"
+
+
+class Gap(NamedTuple):
+    """A reason why a file may give wrong values."""
+
+    case: str  # of `mpitrain.allow`; '' if it deserves only a warning
+    text: str
 
 
 def is_locked(path: str) -> bool:
@@ -32,10 +43,10 @@ def is_locked(path: str) -> bool:
     return False
 
 
-def check_closed(file: h5py.File) -> Iterator[str]:
+def check_closed(file: h5py.File) -> Iterator[Gap]:
     """Check the flag that a writer keeps set in the superblock, and only then the lock."""
     if file.mode != "r":
-        yield f"this program has {file.filename!r} open for writing; close it first"
+        yield Gap("", f"this program has {file.filename!r} open for writing; close it first")
     elif file.driver == "sec2":  # the default; other drivers have no file descriptor
         superblock = os.pread(file.id.get_vfd_handle(), 24, file.userblock_size)
         version = superblock[8]
@@ -43,23 +54,96 @@ def check_closed(file: h5py.File) -> Iterator[str]:
             return
         if is_locked(file.filename):
             raise UsageError(f"cannot open {file.filename!r}: {BEING_WRITTEN}")
-        yield (
+        yield Gap(
+            "unwritten_chunks",
             f"{file.filename!r} is still being written, or its writer did not close it, so rows "
-            "may read as zeros; if it is complete, run `h5py.File(path, 'r+').close()` once"
+            "may read as zeros; if it is complete, run `h5py.File(path, 'r+').close()` once",
         )
 
 
-def check_stored(dataset: h5py.Dataset) -> Iterator[str]:
-    """Check that the elements of a dataset that is not virtual have storage."""
+def check_stored(dataset: h5py.Dataset, is_source: bool) -> Iterator[Gap]:
+    """Check the storage of a dataset that is not virtual, as far as `ChunkGuard` does not.
+
+    is_source: Whether it is read through a virtual dataset.
+    """
     if dataset.external:
         _check_raw_files(dataset)
-    elif not _is_allocated(dataset):
+    elif is_source and not _is_allocated(dataset):
         yield from _unwritten(dataset)
+
+
+class ChunkGuard:
+    """Refuses the rows of a dataset that lie in a chunk which was never written.
+
+    A *band* is all chunks that hold the same rows. Each is checked when it is first read. An
+    unwritten chunk reads as zeros, so the file's index is searched only for a chunk whose part
+    of a row is zero.
+    """
+
+    def __init__(self, dataset: h5py.Dataset) -> None:
+        self._dataset = dataset
+        self._chunks: tuple[int, ...] = dataset.chunks or ()
+        self._corners = tuple(slice(None, None, size) for size in self._chunks[1:])
+        self._starts = _chunk_starts(dataset)
+        self._is_numeric = dataset.dtype.kind in "biufc"
+        self._has_whole_rows = all(len(axis) == 1 for axis in self._starts[1:])
+        self._has_filters = _has_filters(dataset)
+        self._is_sound = bytearray(len(self._starts[0]) if self._chunks else 0)  # by band
+
+    @classmethod
+    def of(cls, dataset: h5py.Dataset) -> ChunkGuard | None:
+        """Return a guard, or None if the dataset is complete or is meant to be sparse."""
+        if dataset.is_virtual or dataset.external or not dataset.size:
+            return None
+        if _is_countable(dataset) and _is_allocated(dataset) or has_fill_value(dataset):
+            return None
+        return cls(dataset)
+
+    def check(self, values: Any, start: int) -> None:
+        """Check the `values` that were read from row `start` on."""
+        if not self._chunks:
+            return refuse(
+                "unwritten_chunks",
+                f"{locate(self._dataset)} was never written, and reads as zeros; {SPARSE}",
+            )
+        height = self._chunks[0]
+        for band in range(start // height, (start + len(values) - 1) // height + 1):
+            if not self._is_sound[band]:
+                self._check_band(band * height, values[max(band * height - start, 0), ...])
+                self._is_sound[band] = True
+
+    @functools.cached_property
+    def _has_index(self) -> bool:
+        return _has_first_chunk(self._dataset) or self._dataset.id.get_storage_size() > 0
+
+    def _check_band(self, first_row: int, row: Any) -> None:
+        """Check the band that begins at `first_row`, and holds `row`."""
+        for offsets in self._find_zero_parts(row):
+            corner = first_row, *offsets
+            if not (self._has_index and _has_chunk(self._dataset, corner, self._has_filters)):
+                refuse(
+                    "unwritten_chunks",
+                    f"the chunk at {list(corner)} of {locate(self._dataset)} was never written, "
+                    f"and reads as zeros; {SPARSE}",
+                )
+
+    def _find_zero_parts(self, row: Any) -> Iterable[tuple[int, ...]]:
+        """Return where the chunks begin whose part of `row` may be all zeros."""
+        if self._is_numeric and self._has_whole_rows:
+            return [] if row.item(row.size // 2) or row.any() else [(0,) * row.ndim]
+        if self._is_numeric and row[self._corners].all():
+            return []
+        starts = itertools.product(*self._starts[1:])
+        return [each for each in starts if not (self._is_numeric and self._part(row, each).any())]
+
+    def _part(self, row: Any, starts: tuple[int, ...]) -> Any:
+        pairs = zip(starts, self._chunks[1:], strict=True)
+        return row[tuple(slice(start, start + size) for start, size in pairs)]
 
 
 def check_virtual(
     virtual: h5py.Dataset, open_source: Callable[[str, str], h5py.Dataset]
-) -> Iterator[str]:
+) -> Iterator[Gap]:
     """Check that the sources, opened with `open_source(path, key)`, fill a virtual dataset."""
     plist, path = virtual.id.get_create_plist(), virtual.file.filename
     names = [plist.get_virtual_filename(number) for number in range(plist.get_virtual_count())]
@@ -96,26 +180,49 @@ def has_fill_value(dataset: h5py.Dataset) -> bool:
     return dataset.id.get_create_plist().fill_value_defined() == h5py.h5d.FILL_VALUE_USER_DEFINED
 
 
-def _unwritten(dataset: h5py.Dataset) -> Iterator[str]:
+def _unwritten(dataset: h5py.Dataset) -> Iterator[Gap]:
     if dataset.size and not has_fill_value(dataset):
-        yield (
-            f"all or part of {locate(dataset)} was never written, and reads as zeros; finish "
-            "writing it, or create it with a `fillvalue` if it is meant to be sparse"
-        )
+        text = f"all or part of {locate(dataset)} was never written, and reads as zeros; {SPARSE}"
+        yield Gap("unwritten_chunks", text)
+
+
+def _chunk_starts(dataset: h5py.Dataset) -> list[range]:
+    """Return where the chunks begin along each axis; no axis for a dataset without chunks."""
+    pairs = zip(dataset.shape, dataset.chunks or (), strict=False)
+    return [range(0, size, chunk) for size, chunk in pairs]
+
+
+def _is_countable(dataset: h5py.Dataset) -> bool:
+    return math.prod(map(len, _chunk_starts(dataset))) <= MAX_COUNTED_CHUNKS
 
 
 def _is_allocated(dataset: h5py.Dataset) -> bool:
-    if not (chunks := dataset.chunks):
+    """Return whether all chunks exist. Of very many, only the first and the last are checked."""
+    if not (starts := _chunk_starts(dataset)):
         return dataset.id.get_storage_size() > 0
-    starts = [range(0, size, chunk) for size, chunk in zip(dataset.shape, chunks, strict=True)]
-    if (count := math.prod(map(len, starts))) <= MAX_COUNTED_CHUNKS:
-        return dataset.id.get_num_chunks() >= count
-    if dataset.id.get_chunk_info_by_coord((0,) * dataset.ndim).byte_offset is None:
-        return False
-    try:  # the call above would walk the whole index to find the last chunk
-        dataset.id.read_direct_chunk(tuple(axis[-1] for axis in starts), out=bytearray(1))
+    if _is_countable(dataset):
+        return dataset.id.get_num_chunks() >= math.prod(map(len, starts))
+    last = tuple(axis[-1] for axis in starts)
+    return _has_first_chunk(dataset) and _has_chunk(dataset, last, _has_filters(dataset))
+
+
+def _has_filters(dataset: h5py.Dataset) -> bool:
+    return dataset.id.get_create_plist().get_nfilters() > 0
+
+
+def _has_first_chunk(dataset: h5py.Dataset) -> bool:
+    """For a later chunk, this call would walk the whole index."""
+    return dataset.id.get_chunk_info_by_coord((0,) * dataset.ndim).byte_offset is not None
+
+
+def _has_chunk(dataset: h5py.Dataset, corner: tuple[int, ...], has_filters: bool) -> bool:
+    """Return whether a chunk exists. In a dataset without any, HDF5 gives it a random size."""
+    # An unwritten chunk without filters has a size once it is cached, and only reading it fails.
+    out = bytearray(1) if has_filters else None
+    try:
+        dataset.id.read_direct_chunk(corner, out=out)
     except (OSError, RuntimeError, ValueError) as error:
-        return isinstance(error, ValueError)  # the last chunk exists, and `out` is too small
+        return isinstance(error, ValueError)  # the chunk exists, and `out` is too small
     return True
 
 

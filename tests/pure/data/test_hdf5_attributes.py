@@ -81,10 +81,10 @@ def test_default_fills_and_bare_dimensions_of_netcdf(tmp_path):
     numpy.testing.assert_array_equal(read(path, decode=True), [1, numpy.nan])
     assert read(path, "pixel", decode=True).tolist() == [255, 255]
     assert read(path, decode=False)[1] == netCDF4.default_fillvals["f4"]
-    with pytest.warns(UserWarning, match="'x' has missing values.*decode=True"):
+    with pytest.raises(UsageError, match="'x' has missing values.*decode=True"):
         read(path)
-    with pytest.warns(UserWarning, match="'label' has missing values.*-2147483647"):
-        assert read(path, "label", decode=True).dtype == "i4"
+    with pytest.raises(UsageError, match="'label' has missing values.*-2147483647"):
+        read(path, "label", decode=True)
     with pytest.raises(UsageError, match="netCDF dimension without values"):
         read(path, "n")
 
@@ -105,17 +105,25 @@ def test_each_file_is_decoded_by_its_own_attributes(tmp_path):
         read([*paths, write(tmp_path / "d", [[1, 2]])], decode=True)
 
 
-@pytest.mark.parametrize("name", ["scale_factor", "add_offset", "_FillValue", "valid_max"])
-def test_raw_values_come_with_one_warning_and_their_packing_must_agree(tmp_path, name):
+@pytest.mark.parametrize("name", ["scale_factor", "add_offset"])
+def test_packed_values_need_decode_and_as_stored_the_same_packing(tmp_path, name):
     paths = [write(tmp_path / f"{value}", [7], **{name: value}) for value in (2, 2.0, 2.05)]
-    with pytest.warns(UserWarning, match=f"{name}.*decode=True") as caught:
-        assert read(paths[:2]).tolist() == read(paths[:2], decode=False).tolist() == [7, 7]
-    assert len(caught) == 1
-    is_packing = name in ("scale_factor", "add_offset")
-    expect, kind = (pytest.raises, UsageError) if is_packing else (pytest.warns, UserWarning)
-    for decode in None, False:
-        with expect(kind, match=rf"{name}=\[2\] in .* but {name}=\[2.05\]"):
-            read(paths, decode=decode)
+    with pytest.raises(UsageError, match=f"{name}.*decode=True.*decode=False"):
+        mt.HDF5Dataset(paths[0], "x")
+    assert read(paths[:2], decode=False).tolist() == [7, 7]
+    with pytest.raises(UsageError, match=rf"{name}=\[2\] in .* but {name}=\[2.05\]"):
+        read(paths, decode=False)
+
+
+@pytest.mark.parametrize("name, value", [("_FillValue", 9), ("missing_value", 9), ("valid_max", 8)])
+def test_a_missing_value_needs_decode_only_when_it_is_read(tmp_path, name, value):
+    paths = [write(tmp_path / "a", [7, 9], **{name: value}), write(tmp_path / "b", [5])]
+    dataset = mt.HDF5Dataset(paths, "x")
+    assert (dataset[0], dataset[2]) == (7, 5)
+    with pytest.raises(UsageError, match=f"missing values, by its {name}.*decode=True"):
+        dataset[1]
+    with pytest.warns(UserWarning, match="but no packing or fill value"):
+        assert read(paths, decode=False).tolist() == [7, 9, 5]
 
 
 def test_attributes_that_change_nothing_are_accepted(tmp_path):
@@ -143,14 +151,16 @@ def test_pandas_frames_must_have_the_same_columns(tmp_path):
         read(tmp_path / "*", "block0_values")
 
 
-def test_a_virtual_dataset_that_mixes_units_gets_a_warning(tmp_path):
+def test_a_virtual_dataset_that_mixes_units_is_refused(tmp_path):
     layout = h5py.VirtualLayout((2,), "i2")
     for row, units in enumerate(["K", "degC"]):
         layout[row] = h5py.VirtualSource(write(tmp_path / units, [7], units=units), "x", (1,))
     with h5py.File(tmp_path / "all", "w") as file:
         file.create_virtual_dataset("x", layout)
-    with pytest.warns(UserWarning, match=r"mixes units \['K', 'degC'\]"):
+    with pytest.raises(UsageError, match=r"mixes units \['K', 'degC'\].*different_files"):
         read(tmp_path / "all")
+    write(tmp_path / "degC", [7], units="kelvin")
+    read(tmp_path / "all")
 
 
 def test_what_cannot_be_decoded_is_named(tmp_path):
@@ -222,11 +232,11 @@ def test_netcdf_3_is_named_with_the_command_that_converts_it(tmp_path, version):
         read(tmp_path / "a")
 
 
-def test_a_masked_value_of_a_variable_without_prefill_gets_a_warning(tmp_path):
+def test_a_masked_value_of_a_variable_without_prefill_is_refused(tmp_path):
     with netCDF4.Dataset(tmp_path / "a", "w") as file:
         file.createDimension("n", 1)
         file.createVariable("x", "i2", "n", fill_value=False)[0] = numpy.ma.masked
-    with pytest.warns(UserWarning, match="'x' has missing values.*-32767"):
+    with pytest.raises(UsageError, match="'x' has missing values.*-32767"):
         read(tmp_path / "a", decode=True)
 
 

@@ -12,6 +12,7 @@ import mpitrain as mt
 from mpitrain.comm import threaded
 from mpitrain.data import hdf5
 from mpitrain.errors import UsageError
+from mpitrain.utils import refusals
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 X = numpy.arange(20 * 6, dtype="i2").reshape(20, 3, 2)
@@ -120,12 +121,14 @@ def test_a_skipped_file_that_links_to_another_is_read_in_place():
         assert dataset[1] == 4
 
 
-def test_windows_over_files_whose_numbers_sort_wrongly_get_a_warning(tmp_path):
+def test_windows_over_files_whose_numbers_sort_wrongly_are_refused(tmp_path, monkeypatch):
     write(PARTS)
     for name in "m9", "m10", "t0.25", "t0.5":
         (tmp_path / name).symlink_to("00.h5")
-    with pytest.warns(UserWarning, match="from .*/m10' into .*/m9'"):
+    with pytest.raises(UsageError, match="from .*/m10' into .*/m9'"):
         mt.HDF5Dataset("m*", "t", window=(0, 1))
     mt.HDF5Dataset("m*", "t", window=(0, 1), across_files=False)
     for paths in ["m9", "m10"], ["t0.5", "m9"], "t*":
         mt.HDF5Dataset(paths, "t", window=(0, 1))
+    monkeypatch.setattr(refusals, "_allowed", {"unordered_files"})
+    mt.HDF5Dataset("m*", "t", window=(0, 1))

@@ -3,6 +3,7 @@
 import errno
 import fcntl
 import os
+import pickle
 import shutil
 
 import h5py
@@ -10,6 +11,7 @@ import pytest
 
 import mpitrain as mt
 from mpitrain.errors import UsageError
+from mpitrain.utils import refusals
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 ROWS = [1, 2, 3, 4]
@@ -69,8 +71,8 @@ def test_a_writer_is_noticed_without_locks(monkeypatch):
 
     monkeypatch.setattr(fcntl, "flock", flock)
     write_unclosed("a")
-    with pytest.warns(UserWarning, match="still being written"):
-        assert read("a") == ROWS
+    with pytest.raises(UsageError, match="still being written"):
+        read("a")
     h5py.File("a", "r+").close()
     assert read("a") == ROWS
     write_unclosed("b", swmr=True, libver="latest")
@@ -87,14 +89,39 @@ def test_a_writer_in_this_process_gets_a_warning_and_its_rows(stage):
 
 
 @pytest.mark.parametrize("chunks, written", [(None, 0), ((500,), 1000), ((1,), 0), ((1,), 9)])
-def test_unwritten_storage_gets_a_warning_unless_it_has_a_fill_value(chunks, written):
+def test_unwritten_storage_is_refused_unless_it_has_a_fill_value(chunks, written):
     with h5py.File("a", "w") as file:
         file.create_dataset("x", (1100,), "i8", chunks=chunks)[:written] = 1
         file.create_dataset("sparse", (1100,), "i8", chunks=chunks, fillvalue=0)[:written] = 1
         file.create_dataset("full", data=range(1100), chunks=chunks)
     assert mt.HDF5Dataset("a", ["sparse", "full"])[-1] == (0, 1099)
-    with pytest.warns(UserWarning, match="never written"):
-        assert mt.HDF5Dataset("a", "x")[-1] == 0
+    dataset = mt.HDF5Dataset("a", "x")
+    assert dataset.__getitems__(range(written)) == [1] * written
+    with pytest.raises(UsageError, match="never written.*unwritten_chunks"):
+        dataset.__getitems__(range(written + 1))
+
+
+@pytest.mark.parametrize("options", [{}, {"compression": "gzip"}])
+def test_one_unwritten_chunk_among_many_is_told_from_written_zeros(options):
+    with h5py.File("a", "w") as file:
+        array = file.create_dataset("x", (1200, 4), "f4", chunks=(2, 2), **options)
+        array[:600] = array[602:] = 0
+        array[600:602, :2] = 1
+    dataset = mt.HDF5Dataset("a", "x")
+    assert not any(dataset[row].any() for row in (0, 599, 602, 1199))
+    for each, index in (dataset, 601), (mt.HDF5Dataset("a", "x", sample_per_file=True), 0):
+        with pytest.raises(UsageError, match=r"chunk at \[600, 2\]"):
+            each[index]
+
+
+def test_a_worker_that_gets_a_pickle_knows_what_the_rank_allows(monkeypatch):
+    write("a", None, shape=(4,), dtype="i8")
+    dataset = mt.HDF5Dataset("a", "x")
+    with monkeypatch.context() as rank:
+        rank.setattr(refusals, "_allowed", {"unwritten_chunks"})
+        assert dataset[0] == 0
+        pickled = pickle.dumps(dataset)
+    assert pickle.loads(pickled)[0] == 0
 
 
 def test_a_short_or_missing_raw_file_is_refused():
@@ -127,16 +154,16 @@ def test_sources_are_followed_through_links_and_virtual_datasets(taken, rows):
         read("link")
 
 
-def test_unmapped_rows_and_packed_sources_get_a_warning():
+def test_unmapped_rows_and_packed_sources_are_refused():
     write("a")
     join("sparse", "a", length=5, fillvalue=-1)
     join("gap", "a", length=5)
     assert read("sparse") == [*ROWS, -1]
-    with pytest.warns(UserWarning, match="never written"):
+    with pytest.raises(UsageError, match="never written"):
         read("gap")
     with h5py.File("a", "r+") as file:
         file["x"].attrs["scale_factor"] = 2
-    with pytest.warns(UserWarning, match="scale_factor.*give the source files"):
+    with pytest.raises(UsageError, match="scale_factor.*give the source files"):
         read("sparse", decode=True)
 
 

@@ -1,7 +1,6 @@
-"""HDF5Dataset warns if the coordinate breaks between two files that a window joins."""
+"""HDF5Dataset raises if the coordinate breaks between two files that a window joins."""
 
 import os
-import warnings
 from unittest.mock import patch
 
 import cftime
@@ -12,10 +11,12 @@ import pytest
 import mpitrain as mt
 from mpitrain.comm import threaded
 from mpitrain.data.hdf5_names import find_backward_joins
+from mpitrain.errors import UsageError
 
 with patch.dict(os.environ):  # it sets HDF5_PLUGIN_PATH, which would give other tests its filters
     import netCDF4
 
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 DAYS = "days since 2020-01-01"
 STEPS = numpy.arange(24)
 MONTHS = cftime.date2num([cftime.datetime(2020 + n // 12, n % 12 + 1, 15) for n in STEPS], DAYS)
@@ -35,12 +36,13 @@ def write(name, times, dtype="f8", **attributes):
     return f"{name}.nc"
 
 
-def warning(paths, key="group/x", window=(0, 1), **options):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+def refusal(paths, key="group/x", window=(0, 1), **options):
+    try:
         mt.HDF5Dataset(paths, key, window=window, **options)
-    assert len(caught) <= 1
-    return str(caught[0].message) if caught else ""
+    except UsageError as error:
+        assert "allow('unordered_files')" in str(error)
+        return str(error)
+    return ""
 
 
 @pytest.mark.parametrize("rows", [1, 4])
@@ -54,12 +56,12 @@ def warning(paths, key="group/x", window=(0, 1), **options):
         (100 - STEPS, {"dtype": "u1", "units": "s"}),
     ],
 )
-def test_only_breaks_get_a_warning(times, options, rows):
+def test_only_breaks_are_refused(times, options, rows):
     paths = [write(n, times[n * rows : (n + 1) * rows], **options) for n in range(5)]
-    assert not warning(paths)
-    assert "jumps" in warning(paths[:2] + paths[3:])
-    assert "backwards" in warning([*paths, paths[2]])
-    assert "repeats" in warning([*paths, write("again", times[5 * rows - 1 :][:rows], **options)])
+    assert not refusal(paths)
+    assert "jumps" in refusal(paths[:2] + paths[3:])
+    assert "backwards" in refusal([*paths, paths[2]])
+    assert "repeats" in refusal([*paths, write("again", times[5 * rows - 1 :][:rows], **options)])
 
 
 @pytest.mark.parametrize(
@@ -74,16 +76,16 @@ def test_units_may_differ_per_file(calendar):
         write(n, cftime.date2num(dates[n], unit, calendar), units=unit, calendar=calendar)
         for n, unit in enumerate(units)
     ]
-    assert not warning(paths)
-    assert "jumps" in warning(paths[::2])
+    assert not refusal(paths)
+    assert "jumps" in refusal(paths[::2])
 
 
 def test_months_and_packing_may_differ_per_file():
     for n in range(3):
         write(n, range(12), "i2", units=f"months since 200{n}-1-1", scale_factor=0.5**n)
-    assert not warning("*.nc")
-    assert "jumps" in warning("[02].nc")
-    assert not warning(["0.nc", write("days", [0], units=DAYS)])
+    assert not refusal("*.nc")
+    assert "jumps" in refusal("[02].nc")
+    assert not refusal(["0.nc", write("days", [0], units=DAYS)])
 
 
 @pytest.mark.parametrize(
@@ -101,13 +103,13 @@ def test_months_and_packing_may_differ_per_file():
     ],
 )
 def test_a_coordinate_that_may_be_right_is_quiet(times, units):
-    assert not warning([write(n, times[n], units=units[n]) for n in range(2)])
+    assert not refusal([write(n, times[n], units=units[n]) for n in range(2)])
 
 
 def test_the_names_decide_if_the_coordinate_starts_again():
     for name in 1, 2, 10:
         write(name, [0, 1])
-    assert warning("*.nc").startswith("windows continue")
+    assert refusal("*.nc").startswith("windows continue")
 
 
 @pytest.mark.parametrize(
@@ -122,16 +124,16 @@ def test_the_names_decide_if_the_coordinate_starts_again():
 def test_a_right_coordinate_overrules_the_names(parts):
     for name, times in zip([1, 10, 2], parts, strict=True):
         write(name, times, getattr(times, "dtype", "f8"))
-    assert not warning("*.nc")
+    assert not refusal("*.nc")
 
 
-def test_the_warning_names_files_that_a_window_joins():
+def test_the_error_names_files_that_a_window_joins():
     paths = [write("a", [0, 1], units="s"), write("b", []), write("c", [7, 8, 9], units="s")]
-    with pytest.warns(UserWarning, match=r"a.nc' \(1.0 s\) into .*c.nc' \(7.0 s\).*across_files"):
+    with pytest.raises(UsageError, match=r"a.nc' \(1.0 s\) into .*c.nc' \(7.0 s\).*across_files"):
         options = {"window": (0, 1), "stage": "local"}
         threaded.run(2, lambda comm: mt.HDF5Dataset(paths, "t", comm=comm, **options))
-    assert not warning(paths, across_files=False)
-    assert not any(warning(paths, window=each) for each in [None, [1], (2, 3), (-4, -3)])
+    assert not refusal(paths, across_files=False)
+    assert not any(refusal(paths, window=each) for each in [None, [1], (2, 3), (-4, -3)])
 
 
 def test_a_dimension_scale_counts_only_while_it_is_usable():
@@ -142,15 +144,15 @@ def test_a_dimension_scale_counts_only_while_it_is_usable():
         with netCDF4.Dataset(f"{name}.nc", "w") as file:
             file.createDimension("t", 2)
             file.createVariable("x", "f4", "t")[:] = 0
-    assert "backwards" in warning("*.h5", "x")
+    assert "backwards" in refusal("*.h5", "x")
     with h5py.File("2.h5", "r+") as file:
         file["s"][:] = 0
     with h5py.File("10.h5", "r+") as file:
         file["y"] = [0, 1]
         file["y"].attrs["DIMENSION_LIST"] = "malformed"
-    assert not warning(["10.h5"] * 2, "y")
+    assert not refusal(["10.h5"] * 2, "y")
     unusable = [write("n10", [5, numpy.nan]), write("n2", [0, 1])]
-    for text in warning("*.h5", "x"), warning("[12]*.nc", "x"), warning(unusable):
+    for text in refusal("*.h5", "x"), refusal("[12]*.nc", "x"), refusal(unusable):
         assert text.startswith("windows continue")
 
 
@@ -161,11 +163,11 @@ def test_files_of_one_sample_are_compared_by_their_date(monkeypatch):
             for name, role, day in ("start", "forecast_reference_time", 0), ("valid", "time", n):
                 scalar = file["group"].createVariable(name, "i4")
                 scalar[...], scalar.units, scalar.standard_name = day, DAYS, role
-    assert "jumps" in warning("[!3].nc", sample_per_file=True)
-    assert "backwards" in warning(["1.nc", "0.nc"], sample_per_file=True)
-    assert not warning("*.nc", "t", sample_per_file=True)
+    assert "jumps" in refusal("[!3].nc", sample_per_file=True)
+    assert "backwards" in refusal(["1.nc", "0.nc"], sample_per_file=True)
+    assert not refusal("*.nc", "t", sample_per_file=True)
     monkeypatch.setattr("mpitrain.data.hdf5.MAX_CHECKED_FILES", 3)
-    assert not warning("*.nc", sample_per_file=True)
+    assert not refusal("*.nc", sample_per_file=True)
 
 
 @pytest.mark.parametrize(
@@ -212,7 +214,7 @@ def test_a_given_list_is_judged_by_its_names_unless_a_coordinate_proves_its_orde
         with netCDF4.Dataset(path, "a") as file:
             file.createDimension("n", 1)
             file.createVariable("undated", "f4", "n")[:] = 0
-    assert "7.nc' into" in warning(paths, "undated")
-    assert not warning(paths)
+    assert "7.nc' into" in refusal(paths, "undated")
+    assert not refusal(paths)
     monkeypatch.setattr("mpitrain.data.hdf5.MAX_CHECKED_FILES", 3)
-    assert not warning(paths, sample_per_file=True)
+    assert not refusal(paths, sample_per_file=True)
