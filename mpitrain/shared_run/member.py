@@ -21,7 +21,7 @@ from mpitrain.errors import Damaged, Diverged, Error, Mismatch, SaveFailed, Unre
 from mpitrain.shared_run import blocks, decisions
 from mpitrain.shared_run.decisions import LATE, MAX_JOBS, Range, RoundResult, WorkFile, patience
 from mpitrain.shared_run.store import FINISHED, SETTINGS, Store, read_record, write_record
-from mpitrain.utils.log import get_logger, log_result
+from mpitrain.utils.log import get_logger
 
 LOG = get_logger("mpitrain.shared_run")
 CACHE_SECONDS = 90.0  # until a client must see a new file; NFS's acdirmax is 60 by default
@@ -126,9 +126,7 @@ class Member:
         def attempt() -> list[Range]:
             start = max((end for _, end in self.trained + self._last_claim), default=0)
             if blocks.create(self._store, self.job, start, self.round) and self.round:
-                log_result(
-                    LOG, "%s/blocks was lost: this round's samples may repeat", self._store.path
-                )
+                LOG.warning("%s/blocks was lost: this round's samples may repeat", self._store.path)
             return blocks.claim(self._store, self.job, length, size, batches, self.trained)
 
         self._store.refresh(SETTINGS)

@@ -13,7 +13,6 @@ from mpitrain.shared_run.decisions import Range
 from mpitrain.shared_run.member import LOG
 from mpitrain.shared_run.store import SETTINGS, Store
 from mpitrain.shared_run.weights import Weights
-from mpitrain.utils.log import log_result
 
 KEY = "start_from"  # in the settings, relative to the run's directory
 
@@ -48,7 +47,7 @@ def load(
         LOG.info("%s is of another sampler: the data is read from its start", path)
         trained = []
     elif record["samples"] and not trained:
-        log_result(LOG, "%s has no position in the data, which is read from its start", path)
+        LOG.warning("%s has no position in the data, which is read from its start", path)
     return record["samples"], trained
 
 

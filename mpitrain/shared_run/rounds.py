@@ -15,6 +15,7 @@ import torch
 
 from mpitrain import trace
 from mpitrain.checkpoint.agree import described, on_all, on_root
+from mpitrain.checkpoint.format.layout import step_of
 from mpitrain.checkpoint.snapshots.snapshots import is_failure
 from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data import Sampler
@@ -26,10 +27,11 @@ from mpitrain.shared_run.decisions import MAX_SECONDS, Range, join_ranges
 from mpitrain.shared_run.feed import Feed, reseed
 from mpitrain.shared_run.learner import Learner
 from mpitrain.shared_run.member import LOG, Member
+from mpitrain.shared_run.schedule import RESTARTED
 from mpitrain.shared_run.store import FINISHING, STOPPED, Store
 from mpitrain.shared_run.weights import Weights
 from mpitrain.synchronizers.rounds import JobRounds, Tools
-from mpitrain.utils.log import log_result
+from mpitrain.utils.refusals import refuse
 
 if TYPE_CHECKING:
     from mpitrain.shared_run.run import SharedRun
@@ -59,7 +61,7 @@ class SharedRounds(JobRounds):
         self._steps = self._batch_size = 0
         self._joined = False  # until `finish` follows the loop
         self._can_continue = False  # the member has left in good order
-        self._due = torch.zeros(1, dtype=torch.int64, device="cpu")
+        self._flags = torch.zeros(2, dtype=torch.int64, device="cpu")  # see `step`
 
     @property
     def has_work(self) -> bool:
@@ -114,10 +116,13 @@ class SharedRounds(JobRounds):
         self._pending, self._steps = [], self._steps + 1
         if self._comm.rank == 0:
             groups = self._optimizer.param_groups
-            self._learner.schedule.note_step(groups, self._batch_size, self._run.progress)
-            self._due[0] = self._member.step()
-        self._comm.broadcast(self._due, 0)
-        if self._estimate_progress() >= 1 or self._steps >= self._method.every or self._due.item():
+            self._flags[0] = self._learner.schedule.note_step(groups, self._batch_size)
+            self._flags[1] = self._member.step()
+        self._comm.broadcast(self._flags, 0)
+        has_restarted, is_due = self._flags.tolist()
+        if has_restarted:
+            refuse("inexact_resume", RESTARTED)
+        if self._estimate_progress() >= 1 or self._steps >= self._method.every or is_due:
             self.finish()
         return True
 
@@ -162,7 +167,7 @@ class SharedRounds(JobRounds):
         self._monitor: StopMonitor = monitor
         self._is_finishing = False
         try:
-            with self._watching_loads():
+            with self._watching_loads(is_entering=True):
                 job = self._on_root(lambda: self._prepare_member(sampler, defers_saves))
                 if job != run.job:
                     run.job, run.progress, self._needs_seeds = job, 0.0, True
@@ -194,20 +199,33 @@ class SharedRounds(JobRounds):
         return member.job
 
     @contextmanager
-    def _watching_loads(self) -> Iterator[None]:
-        """Warn if the block undoes the program's load of a run's checkpoint."""
+    def _watching_loads(self, is_entering: bool = False) -> Iterator[None]:
+        """Raise on all ranks if entering undoes the program's load of a run's checkpoint.
+
+        A later block only warns, because the job would lose its round.
+        """
         path = self._comm.rank == 0 and self._learner.take_loaded_path()
+        if path and is_entering and self._is_newest_state(path):  # the run continues from it
+            path = None
         before = path and self._learner.digests()
         yield
+        text = ""
         if path and ((replaced := before != self._learner.digests()) or not self._samples):
-            log_result(
-                LOG,
-                "the program has loaded %s, but %s %s; to continue from that checkpoint, give it "
-                "to SharedRun as start_from, with a new directory",
-                path,
-                self._run.directory,
-                "replaces those weights" if replaced else "reads the data from its start",
+            effect = "replaces those weights" if replaced else "reads the data from its start"
+            text = (
+                f"the program has loaded {path}, but {self._run.directory} {effect}; to continue "
+                "from that checkpoint, give it to SharedRun as start_from, with a new directory"
             )
+        if is_entering:
+            if text := self._comm.broadcast_object(text):
+                refuse("dropped_state", text)
+        elif text:
+            LOG.warning("%s", text)
+
+    def _is_newest_state(self, path: str) -> bool:
+        folder, name = os.path.split(os.path.realpath(path))
+        is_own = folder == os.path.realpath(self._store.path)
+        return is_own and [step_of(name)] == self._store.states()[-1:]
 
     def _train(self, sampler: Sampler, loader: Any) -> Iterator[Any]:
         self._feed: Feed | None = Feed(sampler, loader, self._claimed)

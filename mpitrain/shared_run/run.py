@@ -50,8 +50,9 @@ class SharedRun(JobGroup):
       killed job as a member until a round leaves it out. Its picture labels at most 40 jobs. A
       purge can remove the early rounds from the report.
 
-    A job warns if its learning rate starts at, or warms up to, the peak from which the run's rate
-    has fallen. A rate that is a tensor, or that a larger batch explains, causes no warning.
+    A job raises if its learning rate starts at, or warms up to, the peak from which the run's rate
+    has fallen, unless it calls `allow("inexact_resume")`. A rate that is a tensor, or that a larger
+    batch explains, passes.
 
     Args:
         directory: A directory that rank 0 of every job can write. Created if missing.
@@ -137,7 +138,8 @@ class SharedRun(JobGroup):
         exception it does neither. Changes of `state` after the run has finished, or after this job
         has stopped, are not saved. After a stop, later blocks yield no batches either.
 
-        Entering warns if it replaces weights that `Checkpoints.load` has loaded. Weights that were
+        Entering raises if it would undo a `Checkpoints.load` of a shared run's checkpoint, other
+        than this run's newest, unless the program calls `allow("dropped_state")`. Weights that were
         loaded in another way are replaced silently.
 
         Args:

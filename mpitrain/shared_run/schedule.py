@@ -1,4 +1,4 @@
-"""Warns if a job's learning rate schedule starts again, although the run's rate has fallen.
+"""Finds a job's learning rate schedule that starts again, although the run's rate has fallen.
 
 A checkpoint records the saving job's last rate, and the peak from which that has fallen. When a
 new job's rate first stops rising, it is near the last rate if the schedule follows the run, and
@@ -8,11 +8,13 @@ near that peak if the schedule has started again.
 import math
 from typing import Any
 
-from mpitrain.shared_run.member import LOG
-from mpitrain.utils.log import log_result
-
 TOLERANCE = 0.05  # the distance to the earlier peak, relative to that to the continued rate
 BATCH_EXPONENTS = 0, 0.5, 1  # a rate may be scaled with this power of the batch size
+RESTARTED = (
+    "the learning rate schedule has started again in this job: the rate is back at the peak from "
+    "which the run's rate had fallen. A scheduler counts only one job's steps; create "
+    "LambdaLR(optimizer, lambda _: f(run.progress)) inside `with run.join(...)`"
+)
 
 
 class ScheduleCheck:
@@ -28,26 +30,19 @@ class ScheduleCheck:
         """Return what a checkpoint stores. A job that has not trained passes on the loaded one."""
         return self._own or self.loaded
 
-    def note_step(self, groups: list[dict[str, Any]], batch_size: int, progress: float) -> None:
-        """Note a step with the rates in the optimizer's `groups`. Local."""
+    def note_step(self, groups: list[dict[str, Any]], batch_size: int) -> bool:
+        """Note a step with the rates in the optimizer's `groups`; return whether they restart."""
         self._steps += 1
         rate = _relative_rate(groups)
         if rate is None or self._steps == 1:  # a program may set the rate only after a step
-            return
+            return False
         is_rising = rate > self._own.get("last", -math.inf)
         self._own |= {"last": rate, "batch": batch_size}
         if is_rising:
             self._own["peak"] = rate
-            return
+            return False
         had_peaked, self._has_peaked = self._has_peaked, True
-        if self.loaded and not had_peaked and self._repeats_peak():
-            log_result(
-                LOG,
-                "the learning rate schedule has started again in this job: at %.0f %% of the run, "
-                "the rate is back at its earlier peak. A scheduler counts only one job's steps; "
-                "create LambdaLR(optimizer, lambda _: f(run.progress)) inside `with run.join(...)`",
-                100 * progress,
-            )
+        return bool(self.loaded) and not had_peaked and self._repeats_peak()
 
     def _repeats_peak(self) -> bool:
         saved, peak = self.loaded, self._own["peak"]

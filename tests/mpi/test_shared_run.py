@@ -12,6 +12,7 @@ import signal
 import sys
 import warnings
 from collections import defaultdict
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import count, islice, takewhile
@@ -37,6 +38,7 @@ from mpitrain.errors import Diverged, Mismatch, SaveFailed, UsageError
 from mpitrain.shared_run import decisions, weights
 from mpitrain.shared_run.store import STOPPED, Store
 from mpitrain.shared_run.weights import CHUNK
+from mpitrain.utils import refusals
 
 pytestmark = [pytest.mark.mpi, pytest.mark.long]
 DATA = torch.randn(101, 24, generator=torch.Generator().manual_seed(0))
@@ -432,9 +434,9 @@ def test_a_released_pickle_trains(alone, tmp_path, release):
 
 
 @pytest.mark.parametrize("follows_run", [False, True])
-def test_a_scheduler_that_restarts_is_reported(alone, tmp_path, caplog, follows_run):
+def test_a_scheduler_that_restarts_is_refused(comm, shared_path, follows_run):
     def train(directory, **options):
-        job = Job(alone, tmp_path / directory, 400, **options)
+        job = Job(comm, shared_path / directory, 400 * comm.size, **options)
         with job.join():
             if follows_run:
                 scheduler = LambdaLR(job.optimizer, lambda _: 1 - job.run.progress)
@@ -444,10 +446,10 @@ def test_a_scheduler_that_restarts_is_reported(alone, tmp_path, caplog, follows_
                 scheduler.step()
 
     train("a")
-    train("b", start_from=tmp_path / "a")
-    assert not caplog.text
-    train("a")
-    assert ("schedule has started again" in caplog.text) != follows_run
+    train("b", start_from=shared_path / "a")
+    refused = pytest.raises(UsageError, match="schedule has started again.*inexact_resume")
+    with nullcontext() if follows_run else refused:
+        train("a")
 
 
 def test_all_ranks_end_a_round_that_another_job_has_marked(comm, shared_path, monkeypatch):
@@ -644,24 +646,38 @@ def test_one_job_finishes_the_run_for_all(comm, half, shared_path):
     assert later.run.finished and torch.equal(flat(later.model), flat(job.model))
 
 
-def test_a_load_that_is_behind_or_undone_says_so(alone, tmp_path, caplog):
+def test_a_load_that_is_behind_says_so(alone, tmp_path, caplog):
     def warnings_of(function):
         caplog.clear()
         function()
         return caplog.text
 
-    job, new = Job(alone, tmp_path / "a"), Job(alone, tmp_path / "b")
+    job = Job(alone, tmp_path / "a")
     list(islice(job.steps(), 6))
     (tmp_path / "a/step-00000002.h5").unlink()  # as if the job had been killed before its save
     load = mt.Checkpoints(tmp_path / "a", comm="self").load
     export = partial(inspect.export, [f"{tmp_path}/a", f"--torch={tmp_path}/model.pt"])
     assert "after 1 of the shared run's 2 rounds" in warnings_of(export)
     assert not warnings_of(partial(load, job.model))
-    assert "replaces those weights" in warnings_of(lambda: next(job.steps()))
+    assert not warnings_of(lambda: next(job.steps()))
     job.run.finish()
     assert job.run.finished and not warnings_of(lambda: (load(job.model), job.train()))
-    load(new.model)
-    assert "reads the data from its start" in warnings_of(lambda: next(new.steps()))
+
+
+def test_a_load_that_joining_would_undo_is_refused(comm, shared_path, monkeypatch):
+    old = Job(comm, shared_path / "a", 10**6, keep_every=1)
+    list(islice(old.steps(), 6))
+    comm.barrier()
+    for name, effect in ("a", "replaces those weights"), ("b", "reads the data from its start"):
+        job = Job(comm, shared_path / name, 10**6, keep_every=1)
+        load = partial(mt.Checkpoints(shared_path / "a", comm=comm).load, job.model, step=1)
+        load()
+        with pytest.raises(UsageError, match=f"{effect}.*dropped_state"), job.join():
+            pass
+    monkeypatch.setattr(refusals, "_allowed", {"dropped_state"})
+    load()
+    with job.join():
+        next(job.steps())
 
 
 @pytest.mark.parametrize(("name", "done"), [("", 12), ("step-00000002.h5", 6)])

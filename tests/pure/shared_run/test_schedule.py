@@ -1,4 +1,4 @@
-"""A job warns if its schedule counts its own steps, but not if it follows the run."""
+"""A job is stopped if its schedule counts its own steps, but not if it follows the run."""
 
 import math
 
@@ -27,8 +27,8 @@ FOLLOWING = {
 
 
 def train_jobs(schedule, batches, scales_initial_rate):
-    """Run jobs of 30 steps in turn, with rates in proportion to their batches."""
-    record = {}
+    """Run jobs of 30 steps in turn, with rates in proportion to their batches; count restarts."""
+    record, restarts = {}, 0
     for number, batch in enumerate(batches):
         check = ScheduleCheck()
         check.loaded = record
@@ -36,30 +36,28 @@ def train_jobs(schedule, batches, scales_initial_rate):
             progress = (30 * number + step) / 100
             group = {"lr": batch * schedule(step, progress)}
             group["initial_lr"] = batch if scales_initial_rate else 1
-            check.note_step([group], batch, progress)
+            restarts += check.note_step([group], batch)
         record = check.record()
+    return restarts
 
 
 @pytest.mark.parametrize("batches", [(4, 4), (8, 3)])
 @pytest.mark.parametrize("name", RESTARTING)
-def test_a_restart_gets_one_warning(caplog, name, batches):
-    train_jobs(RESTARTING[name], batches, scales_initial_rate=True)
-    assert caplog.text.count("has started again") == 1
+def test_a_restart_is_found_once(name, batches):
+    assert train_jobs(RESTARTING[name], batches, scales_initial_rate=True) == 1
 
 
 @pytest.mark.parametrize("batches", [(1, 2), (2, 1)])
 @pytest.mark.parametrize("name", ["cosine", "warm-up and decay"])
-def test_a_restart_is_found_if_its_length_depends_on_the_batch(caplog, name, batches):
+def test_a_restart_is_found_if_its_length_depends_on_the_batch(name, batches):
     def schedule(step, progress):
         return RESTARTING[name](step * batches[progress >= 0.3], progress)
 
-    train_jobs(schedule, batches, scales_initial_rate=True)
-    assert caplog.text.count("has started again") == 1
+    assert train_jobs(schedule, batches, scales_initial_rate=True) == 1
 
 
 @pytest.mark.parametrize("name", FOLLOWING)
-def test_a_schedule_that_follows_the_run_is_quiet(caplog, name):
+def test_a_schedule_that_follows_the_run_is_quiet(name):
     for batches in (4, 4, 4), (4, 8, 2):
         for scales_initial_rate in False, True:
-            train_jobs(FOLLOWING[name], batches, scales_initial_rate)
-    assert not caplog.text
+            assert not train_jobs(FOLLOWING[name], batches, scales_initial_rate)
