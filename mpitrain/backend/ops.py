@@ -15,6 +15,7 @@ from torch.distributed import ReduceOp
 
 from mpitrain.backend.context import Context
 from mpitrain.backend.host_staging import in_stream_order, receive_buffer, to_host
+from mpitrain.backend.matching import in_order, start_check
 from mpitrain.backend.work import AsyncWork, Finish, combine_works
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.all_to_all import Direct, RankBlocks, beats_library
@@ -262,17 +263,21 @@ def gather(ctx: Context, outputs: Lists, sources: Tensors, opts: Any) -> AsyncWo
     source = to_host(_flat_input("gather", single(sources)), "gather").contiguous()
     label = f"gather {dtype_name(source)} x {source.numel()} to rank {root}"
     send = _message(source)
+    sent = [0] * ctx.size
+    sent[root] = source.numel()
     if ctx.rank != root:
+        check = start_check(ctx, opts, "gather", source.dtype, sent, expected=0)
         work = ctx.start_mpi(opts, label, lambda comm: comm.Igatherv(send, None, root), source)
-        return ctx.wrap(opts, work, [])
+        return ctx.wrap(opts, work, [], check)
     chunks = single(outputs)
     check_list(ctx, chunks, "output")
     bounds = bounds_of(chunks)
     flat = source.new_empty(bounds[-1])
     recv = _message(flat, bounds)
     finish = in_stream_order(chunks[0], "gather", lambda: copy_chunks(flat, bounds, chunks))
+    check = start_check(ctx, opts, "gather", source.dtype, sent, expected=bounds[-1])
     work = ctx.start_mpi(opts, label, lambda comm: comm.Igatherv(send, recv, root), (source, flat))
-    return ctx.wrap(opts, work, list(chunks), finish)
+    return ctx.wrap(opts, work, list(chunks), in_order(check, finish))
 
 
 def gather_single(ctx: Context, output: Tensor, source: Tensor, opts: Any) -> AsyncWork:
@@ -294,14 +299,17 @@ def scatter(ctx: Context, outputs: Tensors, sources: Lists, opts: Any) -> AsyncW
     label = f"scatter {dtype_name(output)} x {output.numel()} from rank {root}"
     flat = None
     send = None
+    sent = [0] * ctx.size
     recv = _message(buffer)
     if ctx.rank == root:
         chunks = single(sources)
         check_list(ctx, chunks, "input")
         flat = to_host(torch.cat([_flat_input("scatter", chunk) for chunk in chunks]), "scatter")
-        send = [mpi_buffer(flat), counts(bounds := bounds_of(chunks)), bounds[:-1], recv[-1]]
+        sent = counts(bounds := bounds_of(chunks))
+        send = [mpi_buffer(flat), sent, bounds[:-1], recv[-1]]
+    check = start_check(ctx, opts, "scatter", output.dtype, sent, expected=output.numel())
     work = ctx.start_mpi(opts, label, lambda comm: comm.Iscatterv(send, recv, root), (buffer, flat))
-    return ctx.wrap(opts, work, [output], finish)
+    return ctx.wrap(opts, work, [output], in_order(check, finish))
 
 
 def all_to_all_single(
@@ -312,7 +320,8 @@ def all_to_all_single(
     _check_storage("all_to_all", output)
     buffer, finish = receive_buffer(output, "all_to_all")
     flat = _flat_input("all_to_all", source).contiguous()
-    return ctx.wrap(opts, _all_to_all(ctx, buffer, flat, received, sent, opts), [output], finish)
+    work, check = _all_to_all(ctx, buffer, flat, received, sent, opts)
+    return ctx.wrap(opts, work, [output], in_order(check, finish))
 
 
 def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> AsyncWork:
@@ -323,14 +332,14 @@ def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> A
     buffer = torch.empty(bounds[-1], dtype=outputs[0].dtype, device="cpu")
     finish = in_stream_order(outputs[0], "all_to_all", lambda: copy_chunks(buffer, bounds, outputs))
     flat = torch.cat([_flat_input("all_to_all", source) for source in sources])
-    work = _all_to_all(ctx, buffer, flat, bounds, bounds_of(sources), opts)
-    return ctx.wrap(opts, work, list(outputs), finish)
+    work, check = _all_to_all(ctx, buffer, flat, bounds, bounds_of(sources), opts)
+    return ctx.wrap(opts, work, list(outputs), in_order(check, finish))
 
 
 def _all_to_all(
     ctx: Context, output: Tensor, flat: Tensor, received: Bounds, sent: Bounds, opts: Any
-) -> Work:
-    """`output` is contiguous host memory."""
+) -> tuple[Work, Finish]:
+    """`output` is contiguous host memory. Also return what completes the check of the sizes."""
     own_sent, own_received = counts(sent)[ctx.rank], counts(received)[ctx.rank]
     if own_sent != own_received or flat.element_size() != output.element_size():
         raise UsageError(
@@ -341,14 +350,16 @@ def _all_to_all(
     if flat.data_ptr() == output.data_ptr():  # received chunks would overwrite unsent ones
         flat = flat.clone()
     label, keep = f"all_to_all {dtype_name(flat)}", (flat, output)
+    check = start_check(ctx, opts, "all_to_all", flat.dtype, counts(sent), expected=received[-1])
     if beats_library(ctx.caller.nodes):
         source, target = (
             RankBlocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
             for x, bounds in ((flat, sent), (output, received))
         )
-        return ctx.submit(opts, label, lambda work: Direct(ctx.caller, work, source, target, keep))
+        work = ctx.submit(opts, label, lambda work: Direct(ctx.caller, work, source, target, keep))
+        return work, check
     send, recv = _message(flat, sent), _message(output, received)
-    return ctx.start_mpi(opts, label, lambda comm: comm.Ialltoallv(send, recv), keep)
+    return ctx.start_mpi(opts, label, lambda comm: comm.Ialltoallv(send, recv), keep), check
 
 
 def single(per_device: Sequence[T]) -> T:

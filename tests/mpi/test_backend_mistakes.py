@@ -7,7 +7,7 @@ from torch.distributed import ReduceOp
 
 from mpitrain import backend
 from mpitrain.backend import members
-from mpitrain.errors import Timeout
+from mpitrain.errors import Disagreement, Timeout
 
 pytestmark = pytest.mark.mpi
 
@@ -149,3 +149,27 @@ def test_a_tensor_without_storage_is_refused(size, kind):
     ):
         with pytest.raises(ValueError, match="storage|meta"):
             call()
+
+
+MOVES = {
+    "gather": lambda x, chunks, **how: dist.gather(x, chunks, dst=0, **how),
+    "scatter": lambda x, chunks, **how: dist.scatter(x, chunks, src=0, **how),
+    "all_to_all": lambda x, _, **how: dist.all_to_all_single(x.clone(), x, **how),
+}
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("name", MOVES)
+def test_types_and_sizes_that_differ_between_ranks_are_named(size, name):
+    def call(x, **how):
+        chunks = [x.clone() for _ in range(size)] if dist.get_rank() == 0 else None
+        return MOVES[name](x, chunks, **how)
+
+    is_odd = dist.get_rank() == 1
+    x = torch.ones(size, dtype=torch.int32 if is_odd else torch.float32)
+    with pytest.raises(Disagreement, match=f"{name}: rank 0 passes float32 and rank 1 int32"):
+        call(x)
+    with pytest.raises(Disagreement, match="rank 1 int32"):
+        call(x, async_op=True).wait()
+    with pytest.raises(Disagreement, match=r"is sent \d+ elements, but its output has \d+"):
+        call(torch.ones(size * (1 + is_odd)))

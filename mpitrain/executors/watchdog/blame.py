@@ -36,8 +36,11 @@ def different(pages, work, me):
                 calls[rank] = call
     if len(set(calls.values())) < 2:
         return None
-    return apart(*((rank, _written(pages.get(rank, {}), work, calls[rank]))
-                   for rank in odd_one(calls)))
+    ranks = odd_one(calls)
+    names = {pages.get(rank, {}).get("call") for rank in ranks}
+    alike = len(names) == 1 or len({calls[rank].split()[0] for rank in ranks}) == 1
+    return apart(*((rank, _written(pages.get(rank, {}), work, calls[rank], alike))
+                   for rank in ranks))
 
 
 def odd_one(calls):
@@ -53,20 +56,25 @@ def odd_one(calls):
 def apart(usual, odd):
     """Return the Disagreement of two ranks, each with the call that it is in."""
     return Disagreement(f"rank {usual[0]} is in {usual[1]}, rank {odd[0]} in {odd[1]}; every rank "
-                        "must make the same calls in the same order")
+                        "must make the same calls in the same order, with equal types and sizes")
 
 
-def _written(page, work, call):
+def _written(page, work, call, alike):
     """Return `call`, made in the place of `work`, as the program has it, and where that is.
 
     A verb is told with its operand; what checkpoints or optimizers call, by the name of theirs.
+    alike: both ranks are in the same kind of call, so only the operand can tell them apart.
     """
     name, awaits = page.get("call"), page.get("awaits") or [work.lane.name, work.place]
     if not name or awaits != [work.lane.name, work.place] or _calls(page, work.lane.name) != (
             work.place + 1):
         return call  # the rank has gone on since
     verb = call.split()[0].removesuffix("()")
-    return describe_call({**page, "call": call if name == f"comm.{verb}()" else name})
+    if name == f"comm.{verb}()":
+        name = call
+    elif alike:
+        name = f"{name} ({call})"
+    return describe_call({**page, "call": name})
 
 
 def lost(pages, work, me, now):

@@ -155,6 +155,17 @@ def test_a_call_that_others_make_for_the_program_is_told_by_its_name_there(waiti
     assert "rank 1 in checkpoints.save() at train.py:7 in <module>" in str(error)
 
 
+def test_calls_of_one_kind_are_told_with_their_operands():
+    def waiting_in(call):
+        lane = {"name": "group", "calls": 1, "last": {"0": call}}
+        return {"call": "dist.all_reduce()", "awaits": ["group", 0], "lanes": [lane]}
+
+    calls = "all_reduce sum float32 x 2", "all_reduce sum int64 x 2"
+    work = SimpleNamespace(lane=SimpleNamespace(name="group", alike=True), place=0, call=calls[0])
+    error = str(blame.different(dict(enumerate(map(waiting_in, calls))), work, 0))
+    assert all(f"dist.all_reduce() ({call})" in error for call in calls)
+
+
 def test_a_failed_transfer_is_told_with_who_is_lost(waiting, peer, monkeypatch):
     monkeypatch.setattr(watch, "PERIOD", 0.01)
     monkeypatch.setattr(watch, "FRESH", 0.0)  # no page here is written again
