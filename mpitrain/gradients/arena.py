@@ -28,7 +28,7 @@ import torch
 from mpitrain.executors.runners import regions
 from mpitrain.executors.runners.storage import retained
 from mpitrain.utils.subclasses import meta_like
-from mpitrain.utils.torch_compat import storage_id
+from mpitrain.utils.torch_compat import grad_dtype_of, gradient_dtype, storage_id
 
 ALIGN = 64  # bytes: a cache line, and the widest vector register
 BUCKET_BYTES = 25 << 20  # of the middle buckets, until tuning measures better
@@ -112,7 +112,7 @@ class Slot:
         try:
             self.param.grad = grad
         except RuntimeError:
-            self.param.grad = grad.to(self.param)
+            self.param.grad = grad.to(self.param.device, gradient_dtype(self.param))
 
     def holds(self, grad):
         """Say whether `grad`, which is not Pending, lies here, whoever has made the tensor."""
@@ -184,17 +184,18 @@ class Arena:
     codes: {index: the compressor of a parameter}; what has another one lies elsewhere.
     shardings: the `sharding_ids` of the parameters, which keep them apart in the same way.
     mapped: whether the node's other ranks may map it, which pays only if it is used many times.
+    dtypes: of the gradients, by index; by default those of the parameters.
     Memory: that of the gradients; with `layout_only` none, and its tensors are on the meta device.
     """
 
     def __init__(self, params, order, limit=BUCKET_BYTES, *, groups=None, part=inf, flags=0,
-                 apart=False, codes=None, mapped=True, layout_only=False, shardings=()):
+                 apart=False, codes=None, mapped=True, layout_only=False, shardings=(),
+                 dtypes=None):
         self.order = order = list(order)
-        self.kinds = kinds = kinds_of(params, order, codes, shardings)
-        self._counts = counts = [_aligned(params[i], kind[2])
+        self.kinds = kinds = kinds_of(params, order, codes, shardings, dtypes)
+        self._counts = counts = [_aligned(params[i], kind[2], kind[0])
                                  for i, kind in zip(order, kinds, strict=True)]
-        self.sizes = [count * params[i].element_size()
-                      for i, count in zip(order, counts, strict=True)]
+        self.sizes = [count * kind[0].itemsize for kind, count in zip(kinds, counts, strict=True)]
         dense = [position for position, kind in enumerate(kinds) if kind[2] is None or not flags]
         self._before_flags = None if apart or not dense else dense[-1]
         self._part, self._last = part, "flags" if apart or not dense else kinds[dense[-1]]
@@ -309,19 +310,20 @@ def _zeros(count, dtype, device, mapped):
     return torch.frombuffer(pages, dtype=dtype)
 
 
-def kinds_of(params, order, codes=None, shardings=()):
+def kinds_of(params, order, codes=None, shardings=(), dtypes=None):
     """Return what may not share a bucket, for each of `order`: dtype, device, and compressor."""
     codes = codes or {}
+    dtypes = dtypes or {i: params[i].dtype for i in order}
     if any(shardings):
-        return [(params[i].dtype, params[i].device, codes.get(i), shardings[i]) for i in order]
-    return [(params[i].dtype, params[i].device, codes.get(i)) for i in order]
+        return [(dtypes[i], params[i].device, codes.get(i), shardings[i]) for i in order]
+    return [(dtypes[i], params[i].device, codes.get(i)) for i in order]
 
 
 def forms(params):
     """Return all that an arena depends on in `params`: another result asks for another arena."""
     tensor = torch.Tensor
     return [*map(_dtype, params), *map(tensor.numel, params), *map(tensor.stride, params),
-            *map(tensor.get_device, params)]
+            *map(tensor.get_device, params), *map(grad_dtype_of, params)]
 
 
 def place_of(tensor):
@@ -329,17 +331,18 @@ def place_of(tensor):
     return storage_id(tensor.untyped_storage())
 
 
-def nbytes_of(param, code=None):
+def nbytes_of(param, code=None, dtype=None):
     """Return the bytes that the gradient of `param` takes, with what aligns the next."""
-    return _aligned(param, code) * param.element_size()
+    dtype = dtype or param.dtype
+    return _aligned(param, code, dtype) * dtype.itemsize
 
 
-def _aligned(param, code=None):
+def _aligned(param, code, dtype):
     """Return the elements of `param`, rounded up so that the next slice starts on a boundary.
 
     That of a compressor's blocks, too: then no cut into buckets changes what shares a block.
     """
-    unit = ALIGN // param.element_size()
+    unit = ALIGN // dtype.itemsize
     if code is not None and code.unit > unit:
         unit = code.unit
     return -(-param.numel() // unit) * unit

@@ -27,7 +27,7 @@ _waits = {}  # id of a parameter under way -> the Waiter that brings it, and hol
 _FREE = frozenset({*(getattr(torch.Tensor, name).__get__ for name in (
     "shape", "dtype", "device", "layout", "ndim", "requires_grad", "is_leaf", "grad", "grad_fn",
     "is_sparse", "is_cpu", "is_cuda", "is_meta", "is_quantized", "itemsize", "nbytes",
-    *torch_compat.TENSOR_METADATA) if hasattr(torch.Tensor, name)),
+    "grad_dtype", *torch_compat.TENSOR_METADATA) if hasattr(torch.Tensor, name)),
     torch.Tensor.grad.__set__, torch.Tensor.requires_grad.__set__,
     torch.Tensor.size, torch.Tensor.dim, torch.Tensor.stride, torch.Tensor.numel,
     torch.Tensor.is_floating_point, torch.Tensor.is_complex, torch.Tensor.element_size,

@@ -17,7 +17,10 @@ It is not concerned with what becomes of a bucket, see `synchronizers`, or with 
 import contextlib
 import time
 
+from mpitrain.executors.watchdog.place import reducers
 from mpitrain.gradients import reducer_state as state
+from mpitrain.gradients.interruption import Interruption
+from mpitrain.gradients.pending import in_backward
 from mpitrain.utils.gpu_streams import SharedStreams
 from mpitrain.utils.torch_compat import never_compile
 
@@ -47,6 +50,7 @@ class Gradients:
         self.standing = state.GradState()
         self.late = state.LateGrads(self.places, rows)
         self.attendance = state.JoinState(*place)
+        self.interruption = Interruption(lane)
         self.streams = SharedStreams()  # on which gradients are written or parameters are read
         self.attached = False    # hooks feed it; they do not where there is one rank
         self.syncing = True      # False within no_sync
@@ -58,6 +62,9 @@ class Gradients:
         self._on_begin = on_begin
         self._buffers = buffers
         self._trim = trim
+        self._rank = place[0]
+        self._raised = False     # an exception broke off the backward of the pass that is ending
+        reducers.add(self)
 
     arena = property(lambda self: self.places.arena)
     slots = property(lambda self: self.places.slots)
@@ -85,6 +92,7 @@ class Gradients:
 
     def begin(self):
         """Begin a pass."""
+        self._compare_action(steps=False)
         self.open = True
         self._begun = time.perf_counter()
         if self.keeper is not None:
@@ -103,7 +111,7 @@ class Gradients:
         if self.arena is not None:
             if self.places.is_stale():
                 self._extend()
-            self.standing.begin_backward(self.places.aliases)
+            self.standing.begin_backward(self.places.aliases, self.places.any_dtype)
             idle = idle or (self.keeper is None and not self.open)
             if idle and not self.standing.shared:
                 self.places.aliases.remap()
@@ -132,7 +140,18 @@ class Gradients:
         """
         if self.attached and not (self.open or self.settled or needless()):
             self.begin()
-        self.end()
+            self.end()
+        else:
+            self.end_early()
+
+    def settle_for_update(self):
+        """Settle, for an update that all ranks must make now. Collective."""
+        self.settle()
+        self._compare_action(steps=True)
+
+    def _compare_action(self, steps):
+        if self.interruption.ranks and not self.attendance.joining:
+            self.interruption.compare_action(steps)
 
     def recut(self, schedule, groups):
         """Leave by `schedule` in other buckets from the next pass on; see `Arena`. Collective.
@@ -145,11 +164,20 @@ class Gradients:
     # -- a pass ----------------------------------------------------------------------------------
 
     @never_compile
-    def end(self):
-        """End the pass under way, if any: start what has not, wait, hand out the means."""
+    def end(self, raised=False):
+        """End the pass under way, if any: start what has not, wait, hand out the means.
+
+        raised: whether an exception has broken off its backward.
+        """
         if self.open:
+            self._raised = raised
             with self.streams:
                 self._end()
+
+    def end_early(self):
+        """End a pass that its backward has not ended: that has raised, or a hook of it calls."""
+        if self.open:
+            self.end(raised=not in_backward())
 
     def _end(self):
         self.attendance.announce("pass")
@@ -209,6 +237,9 @@ class Gradients:
                     for p, slot in zip(self.params, self.slots, strict=True)]
         state.write_flags(self.arena.flags, len(self.params), used, late,
                           self.attendance.active_rank)
+        if self._raised and self.arena.slots and not self.attendance.joining:
+            state.mark_interrupted(self.arena.flags, len(self.params), self._rank,
+                                   self.arena.slots[0].index)
         self.standing.any_unused = False
 
     def _hand_out(self):
@@ -219,6 +250,8 @@ class Gradients:
                                                count)
         if joining:
             self.attendance.present = present
+        if late:
+            self.interruption.note(state.read_interrupted(self.arena.flags, count))
         unfrozen = self.late.reduce_sparse(used) if None in self.slots else []
         if late or unfrozen:
             self._await()

@@ -14,6 +14,8 @@ import sys
 
 import torch
 
+from mpitrain.gradients.pending import Pending
+from mpitrain.gradients.program_hooks import ProgramHooks
 from mpitrain.utils.dynamo import check_not_compiled_autograd
 from mpitrain.utils.private_names import require
 from mpitrain.utils.torch_compat import (
@@ -36,6 +38,8 @@ class Hooks:
         self._task = None     # the autograd graph task that delivered the last gradient
         self._tasks = set()   # all that have in this pass
         self._quiet = None    # the last one within no_sync
+        self._program = None  # the ProgramHooks, while these are attached
+        self._holding = False  # the program has hooks: in this pass p.grad stays until the end
 
     def attach(self, gradients):
         """Hook every parameter; a frozen one too, for it may be unfrozen later. Local.
@@ -49,6 +53,7 @@ class Hooks:
                 self._handles.append(param.requires_grad_(True)
                                      .register_post_accumulate_grad_hook(self._hook(index)))
                 param.requires_grad_(trained)
+        self._program = ProgramHooks(self._handles)
         gradients.attach(True)
 
     def feed(self, feeds):
@@ -62,6 +67,7 @@ class Hooks:
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
+        self._program = None
         if self._gradients is not None:
             self._gradients.attach(False)
 
@@ -90,7 +96,10 @@ class Hooks:
             if learning.on:
                 learning.note(index)
             slot = slots[index]
-            if slot is None or slot.bucket.started:
+            if slot is None or self._holding:
+                self._leave_in_place(slot, param)
+                return
+            if slot.bucket.started:
                 gradients.late.note(slot)
                 return
             grad = param.grad
@@ -111,6 +120,13 @@ class Hooks:
                     gradients.full(bucket)
         return fired
 
+    def _leave_in_place(self, slot, param):
+        """Leave the gradient in p.grad, from where the end of the pass takes it."""
+        if self._holding or self._gradients.arena is None:
+            self._program.look_at_node()
+        if type(param.grad) is Pending:  # hooks could not read it
+            self._gradients.keep(slot, param)
+
     def _enter(self, task, param):
         """The first gradient of a graph task: it joins the pass under way or begins one."""
         check_not_compiled_autograd()
@@ -119,6 +135,7 @@ class Hooks:
             self._break_off(param)  # the outer one of this pass has the lowest number, if it comes
         if not gradients.open:
             self._tasks.clear()
+            self._holding = self._program.exist()
             self._end_with(_outer())
             gradients.begin()
         self._tasks.add(task)
@@ -137,7 +154,7 @@ class Hooks:
     def _break_off(self, param):
         """End the pass of a backward that an exception broke off, without this new gradient."""
         fresh, param.grad = param.grad, None
-        self._gradients.end()
+        self._gradients.end(raised=True)
         param.grad = fresh if param.grad is None else param.grad.add_(fresh)
 
 

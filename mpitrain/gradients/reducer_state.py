@@ -11,6 +11,9 @@ A pass is one reduction of all buckets. Its last bucket ends with flags that are
 gradients, so a flag is nonzero afterwards if any rank set it:
 
     | used, per parameter | late, per parameter | still training, per rank |
+
+A rank whose backward has raised makes its own flag negative. It also sets a late flag, because the
+ranks' flags are otherwise read only inside join().
 """
 
 from __future__ import annotations
@@ -24,12 +27,13 @@ from zlib import crc32
 
 import torch
 
+from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Part, Slot, forms, kinds_of, place_of
 from mpitrain.gradients.bucket_assignment.learning import Learning
 from mpitrain.gradients.bucket_assignment.remembered import Remembered, spans
 from mpitrain.gradients.pending import Pending
 from mpitrain.gradients.schedule import TABLE
-from mpitrain.utils.torch_compat import storage_use_count, version_of
+from mpitrain.utils.torch_compat import grad_dtype_of, storage_use_count, version_of
 from mpitrain.utils.user_code import warn
 
 if TYPE_CHECKING:
@@ -42,6 +46,7 @@ Groups = Sequence[tuple[int, ...]]  # for each bucket, its positions in the buff
 Put = Callable[[Slot, torch.Tensor], None]  # copies a gradient into a slot
 Start = Callable[[Part], "Work"]  # launches the reduction of a part
 
+FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 REMAP_PASSES = 8  # a buffer must have stayed in place for so many passes to be mapped again
 CREATE_GRAPH_WARNING = (
     "backward(create_graph=True): p.grad is the mean over the ranks and has no graph, so nothing "
@@ -54,8 +59,8 @@ class BufferLayout:
     """The flat gradient buffer of `params`, each parameter's slot, and the launch schedule.
 
     The first pass determines the order. The buffer is rebuilt when a parameter is unfrozen or
-    changes dtype, shape or strides; all ranks run one program, so they rebuild in the same pass.
-    The arguments are those of `Gradients`; `options` go to `Arena`.
+    changes dtype, grad_dtype, shape or strides; all ranks run one program, so they rebuild in the
+    same pass. The arguments are those of `Gradients`; `options` go to `Arena`.
     """
 
     def __init__(
@@ -77,6 +82,8 @@ class BufferLayout:
         self.schedule: Any = None
         self.aliases: AliasTracker | None = None
         self.format = ""  # the memory format, which ranks compare
+        self.any_dtype = False  # some parameter has grad_dtype=None
+        self._found_dtypes: dict[int, torch.dtype] = {}  # of their first gradients, if unusual
         self._forms: list[object] = []
         self._channel, self._schedule_class = channel, schedule
         self._limit, self._reorder = limit, reorder
@@ -88,10 +95,28 @@ class BufferLayout:
             self.params, self.sparse, self._channel, self.remembered
         )
         self.sparse.difference_update(order)
+        self._agree_dtypes()
         groups = None
         if self.remembered is not None:
             self._schedule_class, groups = TABLE[self.remembered.schedule], self.remembered.groups
         self._allocate(order, map(self.learning.firings(), order), groups)
+
+    def _agree_dtypes(self) -> None:
+        """With grad_dtype=None, only a gradient shows its type. Take the widest. Collective."""
+        free = {i: p for i, p in enumerate(self.params) if grad_dtype_of(p) is None}
+        if not free:
+            return
+        own = [p.dtype if p.grad is None else p.grad.dtype for p in free.values()]
+        codes = torch.tensor([FLOATS.index(x) if x in FLOATS else -1 for x in own], device="cpu")
+        self._channel.all_reduce(codes, op="max", what="types of gradients").wait()
+        for (index, param), code in zip(free.items(), codes.tolist(), strict=True):
+            if code >= 0 and FLOATS[code] != param.dtype:
+                self._found_dtypes[index] = FLOATS[code]
+
+    def dtypes(self) -> list[torch.dtype]:
+        """Return the type in which each parameter's gradient is accumulated and reduced."""
+        found = self._found_dtypes
+        return [grad_dtype_of(p) or found.get(i, p.dtype) for i, p in enumerate(self.params)]
 
     def reassign(self, schedule: type, groups: Groups) -> None:
         """Use another schedule and bucket assignment from the next pass on. Collective."""
@@ -117,10 +142,12 @@ class BufferLayout:
 
     def kinds(self, order: Sequence[int]) -> list[Hashable]:
         """Return each parameter's (dtype, device, compressor). A bucket holds only one kind."""
-        return kinds_of(self.params, order, self._options.get("codes"))
+        return kinds_of(self.params, order, self._options.get("codes"), dtypes=self.dtypes())
 
     def _allocate(self, order: list[int], hook_calls: Iterable[int], groups: Groups | None) -> None:
-        self.arena = Arena(self.params, order, self._limit, groups=groups, **self._options)
+        options = {"groups": groups, "dtypes": self.dtypes(), **self._options}
+        self.arena = Arena(self.params, order, self._limit, **options)
+        self.any_dtype = None in map(grad_dtype_of, self.params)
         self._forms = forms(self.params)
         self.format = _describe_format(self.arena.slots)
         for slot, expected in zip(self.arena.slots, hook_calls, strict=True):
@@ -252,6 +279,7 @@ class GradState:
 
     1. Autograd's tensor, or a view of the buffer when autograd accumulates into an earlier mean.
     2. None once it is copied into the buffer, so that nothing is added to a bucket in flight.
+       If the program has hooks of its own, that is at the end of backward: see `program_hooks`.
     3. A new view of the mean, or a `Pending` if `keeper` holds it; None if no rank had a gradient.
     4. Whatever the program assigns; the next pass takes it as it is.
     """
@@ -272,9 +300,10 @@ class GradState:
             self.keeper.complete()
             self.keeper = None
 
-    def begin_backward(self, aliases: AliasTracker) -> None:
+    def begin_backward(self, aliases: AliasTracker, any_dtype: bool) -> None:
         self.shared = aliases.reclaim()
-        self.direct = self.keeper is None and not (self.shared or torch.is_grad_enabled())
+        needs_care = self.shared or any_dtype or torch.is_grad_enabled()
+        self.direct = self.keeper is None and not needs_care
 
     def put(self, slot: Slot, grad: Any) -> None:
         """Copy `grad` into the slot, or add it if the slot already has a gradient."""
@@ -291,6 +320,8 @@ class GradState:
             grad = grad.detach()
         if grad.layout is not torch.strided:  # from a module that does not declare sparse=True
             grad = grad.to_dense()
+        if grad.dtype != slot.view.dtype:
+            _check_not_rounded(slot, grad.dtype)
         if slot.taken:
             slot.view.add_(grad)
         else:
@@ -323,6 +354,16 @@ class GradState:
                 slot.own.add_(slot.carry)
                 slot.carry = None
             slot.param.grad = self.keeper.stand_in(slot) if used[slot.index] else None
+
+
+def _check_not_rounded(slot: Slot, dtype: torch.dtype) -> None:
+    """Only with grad_dtype=None can a gradient be wider than its slot."""
+    held = slot.view.dtype
+    if grad_dtype_of(slot.param) is None and torch.promote_types(dtype, held) != held:
+        raise UsageError(
+            f"a parameter of shape {tuple(slot.view.shape)} with grad_dtype=None has a gradient of "
+            f"{dtype}, but its earlier ones were reduced in {held}: set its grad_dtype to {dtype}"
+        )
 
 
 class ChangeTracker:
@@ -410,7 +451,7 @@ class LateGrads:
 
     def reduce(self, indices: Sequence[int], put: Put, start: Start) -> None:
         """Average the gradients `indices` after all buckets have completed. Collective."""
-        for mean in late_means(self._layout.params, indices, put, start):
+        for mean in late_means(self._layout.params, indices, put, start, self._layout.dtypes()):
             slot = self._layout.slots[mean.index]
             if slot is None:
                 mean.lend()
@@ -421,9 +462,11 @@ class LateGrads:
         self._slots.clear()
 
 
-def late_means(params: Params, indices: Sequence[int], put: Put, start: Start) -> list[Slot]:
+def late_means(
+    params: Params, indices: Sequence[int], put: Put, start: Start, dtypes: Any = None
+) -> list[Slot]:
     """Return temporary slots that hold the means of the gradients `indices`. Collective."""
-    arena = Arena(params, indices, limit=inf, mapped=False)
+    arena = Arena(params, indices, limit=inf, mapped=False, dtypes=dtypes)
     for slot in arena.slots:
         if slot.param.grad is not None:
             put(slot, slot.param.grad)
@@ -485,6 +528,17 @@ def write_flags(
         flags[:count] = torch.tensor(used, device="cpu")
     for index in late:
         flags[count + index] = 1
+
+
+def mark_interrupted(flags: torch.Tensor, count: int, rank: int, index: int) -> None:
+    """Add that the backward of `rank` has raised. Parameter `index` is reported as late."""
+    flags[count + index] = 1
+    flags[2 * count + rank] = -1
+
+
+def read_interrupted(flags: torch.Tensor, count: int) -> list[bool]:
+    """Return for each rank whether its backward has raised."""
+    return flags[2 * count :].real.lt(0).tolist()
 
 
 @lru_cache(maxsize=64)

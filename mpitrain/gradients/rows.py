@@ -8,6 +8,8 @@ from itertools import accumulate
 
 import torch
 
+from mpitrain.utils.torch_compat import gradient_dtype
+
 
 def sparse_parameters(model, params):
     """Return the indices of the parameters whose modules ask for sparse gradients."""
@@ -45,7 +47,7 @@ def _rows(param):
     grad = param.grad
     if grad is None:
         return (torch.empty(0, dtype=torch.int64, device=param.device),
-                param.new_empty(0, *param.shape[1:]))
+                param.new_empty(0, *param.shape[1:], dtype=gradient_dtype(param)))
     grad = grad.detach()
     if grad.layout is torch.strided:
         grad = grad.to_sparse(1)

@@ -14,12 +14,15 @@ from mpitrain.horovod.compression import Compression, TensorCompressor, check_co
 from mpitrain.horovod.overlap import Overlap, split_buckets
 from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
 from mpitrain.optim.double_reduction import DoubleReduction
+from mpitrain.optim.sync_batch_norm_check import SyncBatchNormCheck, track_layers
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import parameters_of
-from mpitrain.utils.torch_compat import never_compile
+from mpitrain.utils.torch_compat import gradient_dtype, never_compile
 
 FUSION_BYTES = 64 << 20  # bytes of gradients per all-reduce that is not overlapped
+
+track_layers()  # at import, because the model may be built before `init`
 
 
 def DistributedOptimizer(
@@ -61,8 +64,9 @@ def DistributedOptimizer(
         raise UsageError(f"gradient_predivide_factor={factor!r} is part of an average; op={op!r}")
     if not backward_passes_per_step > 0:
         raise UsageError(f"backward_passes_per_step={backward_passes_per_step!r}: at least 1")
+    named = [] if named_parameters is None else list(named_parameters)
     if named_parameters is not None:
-        _check_names(optimizer, list(named_parameters))
+        _check_names(optimizer, named)
     base = type(optimizer)
     mixin = AdasumMixin if op == mpi_ops.Adasum else DistributedMixin
     wrapped: Any = object.__new__(type(base.__name__, (mixin, base), {}))
@@ -70,7 +74,7 @@ def DistributedOptimizer(
     wrapped.__dict__.pop("step", None)  # a scheduler's wrapper of the original's step
     wrapped._reducer = GradientReducer(compression, op, factor, sparse_as_dense, process_set)
     wrapped.backward_passes_per_step = backward_passes_per_step
-    wrapped._reducer.attach(trainable_params(optimizer.param_groups))
+    wrapped._reducer.attach(trainable_params(optimizer.param_groups), [p for _, p in named])
     return wrapped
 
 
@@ -104,14 +108,16 @@ class GradientReducer:
         overlaps = op != mpi_ops.Adasum and compression in (Compression.none, Compression.fp16)
         self._overlap = Overlap(compression, op, predivide, process_set) if overlaps else None
         self._double_reduction: DoubleReduction | None = None
+        self._norms: SyncBatchNormCheck | None = None
 
-    def attach(self, params: list[Any]) -> None:
+    def attach(self, params: list[Any], model_params: Iterable[Any] = ()) -> None:
         """Hook `params`, if this rank is known to reduce them with others. Local."""
         members = self.process_set
         registered = is_initialized() and members.process_set_id is not None
         if registered and members.included() and members.size() > 1:
             name, ranks = "hvd.DistributedOptimizer", members.ranks or []
             self._double_reduction = DoubleReduction(name, params, ranks, members.rank())
+            self._norms = SyncBatchNormCheck([*params, *model_params])
             if self._overlap is not None:
                 self._overlap.attach(params)
 
@@ -124,7 +130,8 @@ class GradientReducer:
         """
         for p in params:
             if p.grad is None:
-                p.grad = torch.zeros_like(p).to_sparse(1) if sparse_only else torch.zeros_like(p)
+                zeros = torch.zeros_like(p, dtype=gradient_dtype(p))
+                p.grad = zeros.to_sparse(1) if sparse_only else zeros
             elif p.grad.is_sparse and self._sparse_as_dense and not sparse_only:
                 p.grad = p.grad.to_dense()
 

@@ -40,6 +40,7 @@ from mpitrain.optim.options import (
     check_storage,
 )
 from mpitrain.optim.same_batches import SameBatchesCheck
+from mpitrain.optim.sync_batch_norm_check import SyncBatchNormCheck
 from mpitrain.optim.updates import heap
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.protocol import traits_of
@@ -235,6 +236,9 @@ class Coordinator:
         self.strategy.watch_model(self.replica.model, "optimizer")
         self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
         self._watch_for_ddp(comm)
+        if comm.size > 1:
+            norms = SyncBatchNormCheck(self.replica.parameters.values(), self.replica.model)
+            self._cleanup.callback(norms.close)
         if self.strategy.sees_discards:
             self._watch_for_zeroed_gradients()
 
@@ -296,6 +300,7 @@ class Coordinator:
         """End the step for the parts that follow gradients. Their checks need no message."""
         self.same_batches.step()
         self.gradients.changed()
+        self.gradients.interruption.ranks.clear()
         self.changes.note()
         if self.strategy.needs_scale:
             self.consistency.check_scaler_known()
@@ -309,7 +314,7 @@ class Coordinator:
 
     def discard_gradients(self) -> None:
         """Forget the backward passes after the last step, before the gradients are cleared."""
-        self.gradients.end()
+        self.gradients.end_early()
         self.gradients.changed()
         self.joining.cleared = True
         self.strategy.zero_grad()

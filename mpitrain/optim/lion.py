@@ -40,7 +40,9 @@ class SignOptimizer(Optimizer, ABC):
             for param in (param for param in group["params"] if param.grad is not None):
                 direction = torch.empty_like(param)
                 self.advance_momentum(param, group, param.grad.to_dense(), direction)
-                self.apply_signs(param, group, direction.sign_())
+                # The sign of NaN is 0. This adds NaN where the momentum is not finite, else zero.
+                signs = direction.sign_().add_(self.state[param]["exp_avg"], alpha=0)
+                self.apply_signs(param, group, signs)
         return loss
 
     def advance_momentum(self, param: Tensor, group: Group, grad: Tensor, out: Tensor) -> None:
@@ -50,6 +52,8 @@ class SignOptimizer(Optimizer, ABC):
         if "exp_avg" not in state:
             state["exp_avg"] = torch.zeros_like(param)
         momentum = state["exp_avg"]
+        if grad.dtype != momentum.dtype:  # the parameter has a grad_dtype
+            grad = grad.to(momentum.dtype)
         if out.dtype == momentum.dtype:
             torch.lerp(momentum, grad, 1 - beta1, out=out)
         else:

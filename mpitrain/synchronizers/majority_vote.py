@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -13,6 +14,7 @@ from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.momentum_exchange import Group, MomentumExchange, check_no_compressor
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.utils.gpu_streams import HostCopy
 
 
 @dataclass(frozen=True)
@@ -66,6 +68,27 @@ class MomentumVote(MomentumExchange):
     def __init__(self, tools: Tools, codec: Votes) -> None:
         super().__init__(tools, codec)
         self._optimizer: Any = tools.optimizer
+        self._unread: list[tuple[list[int], HostCopy]] = []  # indices, and if their sums are finite
+
+    def _find_diverged(self) -> list[int]:
+        """A NaN would vote at random. A GPU's is read a step later, to spare the host a wait."""
+        params = self._tools.params
+        by_device: dict[torch.device, dict[int, Tensor]] = {}
+        for index in self._large:
+            if (grad := params[index].grad) is not None:
+                wide = torch.float32 if grad.dtype == torch.float16 else grad.dtype
+                by_device.setdefault(grad.device, {})[index] = grad.sum(dtype=wide)
+        due = self._unread
+        self._unread = []
+        for device, sums in by_device.items():
+            finite = HostCopy(torch.stack(list(sums.values())).isfinite())
+            (due if device.type == "cpu" else self._unread).append((list(sums), finite))
+        return [
+            index
+            for indices, finite in due
+            for index, is_finite in zip(indices, finite.result().tolist(), strict=True)
+            if not is_finite
+        ]
 
     def _write(self, param: Tensor, group: Group, grad: Tensor, out: Tensor, weight: float) -> None:
         self._optimizer.advance_momentum(param, group, grad, out)

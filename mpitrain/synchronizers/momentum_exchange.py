@@ -11,6 +11,7 @@ A rank that has overflowed or is out of batches sends zeros, and still sums its 
 
 import time
 from abc import abstractmethod
+from math import isnan
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ from mpitrain.synchronizers.local_steps.replica import Replica, launch, wait
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.synchronizers.stale import DelayedGradients
+from mpitrain.utils.torch_compat import gradient_dtype
 
 Group = dict[str, Any]  # a parameter group
 
@@ -38,6 +40,11 @@ class MomentumExchange(DelayedGradients):
         self._large: dict[int, Compressor] = assign_compressors(codec, tools.params)
         self._codes: dict[int, Compressor] = {}  # of the parameters that are sent compressed
         self._replica = Replica(tools.params, self._codes, ())
+        self._diverged: set[int] = set()  # whose gradient was not finite on some rank
+
+    def _find_diverged(self) -> list[int]:
+        """Return the parameters whose gradient is not finite here, if the codec would hide that."""
+        return []
 
     def _can_compress(self, param: Tensor) -> bool:
         """Say whether a large parameter can be sent compressed in this step."""
@@ -87,9 +94,12 @@ class MomentumExchange(DelayedGradients):
         flags += [param.grad is not None for param in params]
         flags += [i in self._large and self._can_compress(p) for i, p in enumerate(params)]
         counts = torch.tensor([True, *flags], dtype=torch.float32, device="cpu") * self._trained
+        for index in self._find_diverged() if self._trained else ():
+            counts[1 + len(params) + index] = torch.nan
         self._queue.channel.all_reduce(counts, op="sum", what="who has trained").wait(block=True)
         self._tools.meter.send(counts.nbytes, 2)
         rows = counts[1:].view(3, len(params)).tolist()
+        self._diverged = {index for index, count in enumerate(rows[1]) if isnan(count)}
         return int(counts[0]), [{i for i, count in enumerate(row) if count} for row in rows]
 
     def _lay_out(self, needed: set[int], compressed: set[int]) -> None:
@@ -109,10 +119,12 @@ class MomentumExchange(DelayedGradients):
         try:
             for slot in self._replica.arena.slots:
                 param = slot.param
+                if slot.index in self._diverged:
+                    slot.view.fill_(torch.nan)
                 if slot.used and slot.index in self._codes:
                     self._update(param, groups[id(param)], slot.view)
                 elif slot.used:
-                    param.grad = slot.view.to(param.dtype)
+                    param.grad = slot.view.to(gradient_dtype(param))
             self._tools.optimizer.step()
         finally:
             for param, grad in zip(params, own, strict=True):

@@ -13,6 +13,7 @@ CASES = (
     "finished_run",
     "idle_optimizer",
     "inexact_resume",
+    "local_batch_norm",
     "same_batches",
     "separate_processes",
     "unordered_files",

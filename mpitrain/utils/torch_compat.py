@@ -13,6 +13,7 @@ import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from operator import attrgetter
 from types import CodeType, FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
@@ -37,6 +38,7 @@ tree_map = lookup("converting tensors in containers", "torch.utils._pytree.tree_
 # Autograd
 current_graph_task_id = lookup(OVERLAP, "torch._C._current_graph_task_id")  # -1 outside backward
 queue_callback = lookup(OVERLAP, "torch.autograd.Variable._execution_engine.queue_callback")
+current_autograd_node = lookup(OVERLAP, "torch._C._current_autograd_node")  # None outside backward
 _run_backward = lookup(OVERLAP, "torch.autograd.graph._engine_run_backward")
 RUN_BACKWARD = getattr(_run_backward, "__code__", None)
 
@@ -48,6 +50,15 @@ storage_use_count = lookup(OVERLAP, "torch._C._storage_Use_Count")  # takes a `s
 storage_from_pointer = lookup("sharing GPU memory", "torch._C._construct_storage_from_data_pointer")
 extract_tensors = lookup("futures of any GPU object", "torch._jit_internal._extract_tensors")
 use_count = lookup("sharing buffers", "torch.Tensor._use_count")
+
+# The type that autograd gives a parameter's gradient; None for any. torch 2.8 has no choice.
+grad_dtype_of = attrgetter("grad_dtype" if hasattr(torch.Tensor, "grad_dtype") else "dtype")
+
+
+def gradient_dtype(param: torch.Tensor) -> torch.dtype:
+    """Return a type that `param.grad` may have."""
+    return grad_dtype_of(param) or param.dtype
+
 
 # Tensor subclasses
 disable_torch_function = lookup(DEFERRED, "torch._C.DisableTorchFunctionSubclass")

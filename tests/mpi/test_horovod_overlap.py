@@ -8,6 +8,7 @@ from fake_device import FakeDevice, a_device
 
 import mpitrain.horovod as hvd
 from mpitrain.comm.lanes import GroupLane
+from mpitrain.errors import UsageError
 from mpitrain.horovod import buckets, overlap
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
@@ -262,3 +263,50 @@ def test_buckets_on_a_device_overlap_also_beside_a_rank_that_has_joined(comm, de
         device.read(p.detach()).tolist()
         == [2 - 4 * comm.size if comm.rank else -2 * comm.size] * 300
     )
+
+
+def test_a_hook_after_the_wrap_changes_the_gradient_that_is_reduced(comm):
+    def clip(param):
+        param.grad = param.grad.clamp(-0.1, 0.1)
+
+    def clipped(model, step, rank):
+        backward(model, step, rank)
+        torch.nn.utils.clip_grad_value_(model.parameters(), 0.1)
+
+    model = net()
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()))
+    for param in model.parameters():
+        param.register_post_accumulate_grad_hook(clip)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        backward(model, step, comm.rank)
+        optimizer.step()
+    oracle = expected(clipped, lambda step: range(comm.size), comm.size)
+    torch.testing.assert_close(list(model.parameters()), list(oracle.parameters()))
+
+
+@pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="an older torch")
+def test_a_rank_without_a_gradient_adds_zeros_of_the_grad_dtype(comm):
+    param = torch.zeros(3, dtype=torch.bfloat16, requires_grad=True)
+    param.grad_dtype = torch.float32
+    optimizer = hvd.DistributedOptimizer(sgd([param]), op=hvd.Sum)
+    if comm.rank == 0:
+        param.grad = torch.full((3,), 1025.0)
+    optimizer.synchronize()
+    assert param.grad.tolist() == [1025] * 3
+
+
+def test_torchs_sync_batch_norm_is_refused_until_there_is_a_process_group():
+    model = torch.nn.Sequential(torch.nn.SyncBatchNorm(2))
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()))
+    compiled = torch.compile(model, backend="eager", fullgraph=True)
+    compiled.eval()(torch.randn(4, 2))
+    with pytest.raises(UsageError, match="nn.SyncBatchNorm is trained on several ranks"):
+        model.train()(torch.randn(4, 2))
+    torch.distributed.init_process_group()
+    try:
+        with pytest.raises(ValueError, match="expected input tensor to be on GPU"):  # torch's own
+            model(torch.randn(4, 2))
+    finally:
+        torch.distributed.destroy_process_group()
+    optimizer.zero_grad()

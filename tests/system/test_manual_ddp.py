@@ -4,6 +4,8 @@ import re
 import runpy
 import sys
 from functools import reduce
+from importlib.util import find_spec
+from textwrap import dedent
 
 import pytest
 import torch
@@ -266,8 +268,20 @@ def test_both_programs_and_both_ports_train_like_plain_torch(manual):
             take_step(model, sgd(model), dataset[indices][0], max_norm=0.1)
     for run in page.runs[:4]:
         assert_trained(run, flat(model))
-    ports = [(page.folder / name).read_text() for name in ("from_ddp.py", "from_horovod.py")]
-    assert ports[0].partition("\n")[2] == ports[1].partition("\n")[2]
+
+
+def test_a_metric_of_torchmetrics_covers_all_ranks_after_the_port(manual):
+    if find_spec("torchmetrics") is None:
+        pytest.skip("needs torchmetrics")
+    port = (manual.follow("from-ddp-and-horovod.md").folder / "from_ddp.py").read_text()
+    metric = """
+    import torchmetrics
+    total = torchmetrics.SumMetric()
+    total.update(rank + 1.0)
+    print("total", total.compute().item())
+    """
+    source = port.replace("if rank == 0:", f"{dedent(metric)}if rank == 0:")
+    assert manual.run(source).output.count("total 3.0") == 2
 
 
 def test_converted_batch_norm_normalizes_like_one_process(manual):

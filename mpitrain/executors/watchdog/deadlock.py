@@ -19,6 +19,10 @@ from mpitrain.executors.watchdog.place import END, SAVE_STATE
 Pages = Mapping[int, Mapping[str, Any]]
 GRACE = 10.0  # seconds that the culprit has to end the job, before the other ranks raise
 UNEVEN_HINT = "divide the data with mpitrain.Sampler, or train within `with optimizer.join():`"
+UNFINISHED_HINT = (
+    "has not finished its backward: if an exception interrupted that, call optimizer.zero_grad() "
+    "before any other collective"
+)
 TRAINING_CALLS = ("loss.", "autograd.", "optimizer.")
 
 
@@ -174,6 +178,9 @@ def make_error(pages: Pages, me: int) -> Disagreement:
         hint += f", none below `if comm.rank == 0:`; if some have fewer batches, {UNEVEN_HINT}"
     if pages[other].get("step") is None:  # no DistributedOptimizer has counted any
         hint = hint.replace("train within", "train within DDP's join() or")
+    for rank in me, other:
+        if pages[rank].get("in_backward") and not pages[rank]["call"].startswith(TRAINING_CALLS):
+            hint = f"rank {rank} {UNFINISHED_HINT}"
     return Disagreement(f"{mine}, and rank {other} {doing} {describe_call(pages[other])}; {hint}")
 
 

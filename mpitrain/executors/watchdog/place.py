@@ -11,6 +11,7 @@ import os
 import re
 import sys
 import threading
+import weakref
 
 from mpitrain.utils import memfile
 from mpitrain.utils.user_code import is_library
@@ -30,6 +31,7 @@ CALLS = {"/mpitrain/comm/communicator.py": "comm.{}()",
          "/torch/distributed/distributed_c10d.py": "dist.{}()"}
 MADE = {"/mpitrain/optim/optimizer.py": "DistributedOptimizer()",
         "/mpitrain/checkpoint/checkpoints.py": "Checkpoints()"}
+reducers = weakref.WeakSet()  # of gradients; each is `open` from a backward's beginning to its end
 
 
 class Place:

@@ -27,7 +27,7 @@ from mpitrain.executors.watchdog.analysis import UNORDERED, Analyser, find_wait
 from mpitrain.executors.watchdog.deadlock import GRACE, describe_call
 from mpitrain.executors.watchdog.layout import Layout
 from mpitrain.executors.watchdog.monitor import MAX_BACKOFF, TAKEOVER, Monitor
-from mpitrain.executors.watchdog.place import Place
+from mpitrain.executors.watchdog.place import Place, reducers
 from mpitrain.executors.watchdog.remote_status import RemoteStatus
 from mpitrain.executors.watchdog.status import Page, fate, page_path, process_space, read_pages
 from mpitrain.utils import gpu_threads, run_clock
@@ -269,6 +269,7 @@ class Watch:
                 "awaits": awaited and [awaited.lane.name, awaited.place],
                 "runs": not blocks, "ended": bool(self.patient_until),
                 "doing": f"in {call}" if call else busy or "in no call", "call": call, "at": at,
+                "in_backward": any(reducer.open for reducer in list(reducers)),
                 "idle": self._idle(), "stalled": self._stalled_calls(),
                 "asked": max((at for at, _ in list(self._asked.values())), default=0.0),
                 "lanes": [{"name": lane.name, "calls": lane.place,

@@ -65,7 +65,7 @@ def fitting(plan, gradients, asked, comm):
         if plan["schedule"] not in TABLE or not order or sum(map(len, groups)) != len(order):
             return None
         kinds = gradients.places.kinds(order)
-        nbytes = [sum(nbytes_of(gradients.params[order[place]], kinds[place][2])
+        nbytes = [sum(nbytes_of(gradients.params[order[place]], kinds[place][2], kinds[place][0])
                       for place in group) for group in groups]
         if nbytes != [bucket["nbytes"] for bucket in plan["buckets"]] or not spans(kinds, groups):
             return None

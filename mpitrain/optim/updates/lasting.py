@@ -54,7 +54,7 @@ class Lasting(ABC):
 
     def ready(self):
         """Return when all that was before this step is done. Collective."""
-        self.gradients.settle()
+        self.gradients.settle_for_update()
         self._finish()
 
     @property

@@ -54,6 +54,8 @@ class Sharded(Lasting):
 
     def accept(self, traits):
         """Take what was proven, or return why it is not enough."""
+        if any(slot.view.dtype != slot.param.dtype for slot in self.gradients.arena.slots):
+            return "has parameters with a grad_dtype of their own, which cannot be sharded"
         if not traits.flat:
             return "keeps state in nested containers or tensor subclasses, which cannot be sharded"
         if self.traits is not None and self.traits.elementwise and not traits.elementwise:

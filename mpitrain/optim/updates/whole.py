@@ -31,7 +31,7 @@ class Whole:
         step = as_called(self.inner.step)
         if closure is not None:
             return step(uncompiled(lambda: self._evaluate(closure)))
-        self.gradients.settle()
+        self.gradients.settle_for_update()
         if not self._trimmed:
             self._trimmed = True
             heap.trim()  # of the first gradients, which have moved into the arena

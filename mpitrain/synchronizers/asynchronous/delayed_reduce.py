@@ -30,6 +30,7 @@ from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.protocols import Channel, Work
+from mpitrain.utils.torch_compat import gradient_dtype
 
 ROUND_STEPS = 16  # between two control all-reduces, for which all ranks wait
 
@@ -238,7 +239,7 @@ def step_with(
     used = (buffer.counts[1:] > 0).tolist()
     for i, view in zip(buffer.replica.indices, buffer.views, strict=True):
         if used[i]:
-            params[i].grad = view.to(params[i].dtype)
+            params[i].grad = view.to(gradient_dtype(params[i]))
     try:
         optimizer.step()
     finally:

@@ -152,3 +152,9 @@ def test_a_rank_whose_other_thread_runs_is_stuck_only_if_it_waits_for_one_that_h
     threaded = training() | {"runs": True}
     assert not find_deadlock(ranks(threaded, in_barrier()), 2)
     assert find_deadlock(ranks(threaded, ended() | {"runs": True, "ended": True}), 2) == {0, 1}
+
+
+def test_a_rank_that_has_left_its_backward_unfinished_is_named():
+    pages = ranks({**training(), "in_backward": True}, {**in_barrier(), "in_backward": True})
+    for me in pages:
+        assert "rank 1 has not finished its backward: if an exception" in str(make_error(pages, me))

@@ -8,6 +8,7 @@ import torch
 from methods import batch, loss_of, network, trained, values
 
 import mpitrain as mt
+from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 
 
@@ -78,3 +79,25 @@ def test_an_invalid_option_is_named(kind, option, value):
         kind([torch.zeros(1)], **{option: value})
     with pytest.raises(UsageError, match=option):
         kind([{"params": [torch.zeros(1)], option: value}])
+
+
+@pytest.mark.parametrize("kind", [mt.Lion, mt.Signum])
+def test_a_nan_in_the_gradient_reaches_its_weight(kind):
+    param = torch.zeros(4)
+    param.grad = torch.tensor([torch.nan, 2.0, 0.0, -1e-42])
+    kind([param], lr=1.0).step()
+    assert param[0].isnan() and param[1:].tolist() == [-1, 0, 1]
+
+
+def test_a_nan_of_one_rank_is_not_outvoted():
+    def program(comm):
+        net = network()
+        lion = mt.Lion(net.parameters())
+        opt = mt.DistributedOptimizer(lion, net, comm, synchronizer="majority_vote")
+        loss_of(net, batch(comm.rank, 0)).backward()
+        if comm.rank == 1:
+            net[0].weight.grad[0, 0] = torch.nan
+        opt.step()
+        return [bool(param.isnan().any()) for param in net.parameters()]
+
+    assert run(3, program) == [[True, False, False, False]] * 3

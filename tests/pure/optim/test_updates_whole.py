@@ -16,7 +16,8 @@ def test_freed_memory_is_given_back_once_with_and_without_state(monkeypatch, mom
     monkeypatch.setattr(heap, "trim", lambda: calls.append(1))
     param = torch.nn.Parameter(torch.ones(3))
     update = Whole(
-        torch.optim.SGD([param], lr=0.1, momentum=momentum), SimpleNamespace(settle=lambda: None)
+        torch.optim.SGD([param], lr=0.1, momentum=momentum),
+        SimpleNamespace(settle_for_update=lambda: None),
     )
     for _ in range(4):
         param.grad = torch.ones(3)
