@@ -6,9 +6,13 @@ from contextlib import suppress
 
 import mpitrain as mt
 
+# Hydra leaves each rank a copy of its own listener.
+inherited = {
+    name for name in os.listdir("/proc/self/fd") if os.path.exists(f"/proc/self/fd/{name}")
+}
 mt.init().barrier()
 addresses = []
-for descriptor in os.listdir("/proc/self/fd"):
+for descriptor in set(os.listdir("/proc/self/fd")) - inherited:
     with suppress(OSError):
         own = socket.socket(fileno=int(descriptor))
         is_internet = own.family in (socket.AF_INET, socket.AF_INET6)
