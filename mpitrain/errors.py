@@ -89,7 +89,7 @@ class MPITrainUserWarning(MPITrainWarning, UserWarning):
 
 
 class ResultWarning(MPITrainUserWarning):
-    """The trained model, the data or a checkpoint is known to be harmed."""
+    """A result may be harmed, but stopping the program would lose more."""
 
 
 class MPITrainDeprecationWarning(MPITrainWarning, DeprecationWarning):

@@ -181,7 +181,7 @@ def test_every_rank_refuses_a_state_without_its_tensors(comm, folder, entry, met
     first, second = (Run(entry, *method, shards=1) for _ in range(2))
     dcp.save(first.train(2).method.full_state_dict(), checkpoint_id=folder)
     dcp.load(state := second.method.full_state_dict(), checkpoint_id=folder)
-    with refused(f"finished rounds but has no {lost}"):
+    with refused("is not loaded" if entry == "optimizer" else f"rounds but has no {lost}"):
         second.method.load_state_dict(state)
 
 

@@ -415,10 +415,7 @@ def last_pass_unreduced(run, step):
 @pytest.mark.parametrize("backward", [inner_module, last_pass_unreduced])
 def test_steps_with_unreduced_gradients_are_noticed(gloo, kind, backward):
     run = Run(kind, gloo, compressor="int8")
-    with (
-        pytest.raises(UsageError, match="unreduced gradients, first of '0.weight'"),
-        closing(run.method),
-    ):
+    with pytest.raises(mt.errors.Error, match="'0.weight'.* no_sync"), closing(run.method):
         for step in range(8):
             run.optimizer.zero_grad()
             backward(run, step)

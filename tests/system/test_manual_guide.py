@@ -1,12 +1,11 @@
 """The README, the guide, collectives.md and validation.py compute what plain torch does."""
 
 import re
-import sys
 from types import SimpleNamespace
 
 import pytest
 import torch
-from launched import PROGRAMS, execute
+from launched import PROGRAMS
 from pages import ROOT, blocks
 from support.readme import program
 from torch.nn.functional import mse_loss
@@ -107,13 +106,6 @@ def test_all_ranks_skip_the_step_with_a_nan(manual, argument):
 def test_the_job_of_the_guide_is_submitted_as_the_page_prints_it():
     commands = "".join(block.text for block in blocks("guide.md"))
     assert re.findall("mpitrain submit .*--site ([\\w-]+)", commands) == ["generic-gpu"] * 3
-
-
-def test_the_filter_of_the_guide_makes_a_result_warning_an_error(manual):
-    folder = manual.follow("guide.md").folder
-    warn = "from careful import *; warnings.warn('harm', mt.errors.ResultWarning)"
-    ended = execute(sys.executable, "-c", warn, cwd=folder, environ=manual.environ, code=1)
-    assert ended.stderr.endswith("ResultWarning: harm\n")
 
 
 def test_the_collectives_give_the_sums_of_their_inputs(manual):

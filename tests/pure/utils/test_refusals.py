@@ -1,5 +1,8 @@
 """`mt.allow` lifts the refusal of one case."""
 
+import re
+from pathlib import Path
+
 import pytest
 
 import mpitrain as mt
@@ -19,3 +22,11 @@ def test_an_unknown_case_names_the_nearest_and_allows_nothing():
     with pytest.raises(mt.errors.UsageError, match="did you mean 'same_batches'"):
         mt.allow("different_data", "same_batch")
     assert not refusals.is_allowed("different_data")
+
+
+def test_the_guide_lists_every_case_and_its_example_allows_one():
+    guide = (Path(__file__).parents[3] / "docs/guide.md").read_text()
+    section = guide.partition("## Checks")[2].partition("\n## ")[0]
+    assert sorted(re.findall(r"^\| `(\w+)` ", section, re.MULTILINE)) == sorted(refusals.CASES)
+    exec(section.partition("```python")[2].partition("```")[0], {})
+    assert refusals.is_allowed("same_batches")
