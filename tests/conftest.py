@@ -20,6 +20,7 @@ from pathlib import Path
 import listing
 import pytest
 
+from mpitrain.runtime.preemption.signals import polling
 from mpitrain.utils import refusals
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # or the ranks would compete for the cores
@@ -141,9 +142,10 @@ def quick_listing(shared_lister):
 
 @pytest.fixture(autouse=True)
 def allow_nothing():
-    """`mt.allow` holds for one test."""
+    """`mt.allow`, and a stop that suspends the checks, hold for one test."""
     yield
     refusals._allowed.clear()
+    polling.stopping = False
 
 
 @pytest.fixture(scope="session")

@@ -328,14 +328,13 @@ def test_replicas_may_use_different_units_in_different_orders(mesh, passes):
 
 
 @pytest.mark.parametrize("synchronizer", [None, "bsp"])
-def test_replicas_that_drift_are_noticed(mesh, synchronizer, recwarn):
+def test_replicas_that_drift_are_noticed(mesh, synchronizer):
     model, optimizer, state = build(mesh, "int8", synchronizer)
     if mesh.get_local_rank(0) == 1:
         model.first.weight.data.mul_(1.1)
-    train(model, optimizer)
+    with pytest.raises(mt.errors.Disagreement, match="'first.weight' differs"):
+        train(model, optimizer)
     assert not state.in_sync
-    told = [x for x in recwarn if "'first.weight' differs" in str(x.message)]
-    assert len(told) == (mesh.get_local_rank(0) < 2)
 
 
 def test_training_continues_after_a_backward_that_raised(mesh):
