@@ -7,7 +7,6 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpitrain import allow
 from mpitrain.cli.bench import forecast, models, overhead, peers, step, ways  # noqa: E402
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
@@ -28,7 +27,6 @@ def _end_peers(comm):
 
 @pytest.fixture
 def chosen(comm, tmp_path):
-    allow("same_batches")  # as the command does
     path = tmp_path / "few.csv"
     path.write_text(PROFILE)
     return step.check(

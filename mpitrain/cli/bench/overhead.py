@@ -70,6 +70,7 @@ class Nothing:
 
 def wrapped(way, schedule, comm, bucket_bytes):
     """Let a Way's optimizer be ours, with collectives of no rounds. Collective."""
+    mpitrain.allow("different_models", "same_batches")  # nothing is averaged
     way.optimizer = mpitrain.DistributedOptimizer(way.optimizer, way.model, comm, buffers="local",
                                                   schedule=schedule, bucket_bytes=bucket_bytes)
     way.schedule = schedule
