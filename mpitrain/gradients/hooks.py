@@ -79,7 +79,8 @@ class Hooks:
 
         @never_compile
         def fired(param):
-            if param.grad is None:  # an earlier hook has stepped the optimizer, which reduced it
+            grad = param.grad
+            if grad is None:  # an earlier hook has stepped the optimizer, which reduced it
                 return
             if not param.is_cpu:
                 gradients.streams.add(param.device)
@@ -93,6 +94,7 @@ class Hooks:
             if self._task != graph_task():
                 with gradients.streams:
                     self._enter(graph_task(), param)
+                grad = param.grad
             if learning.on:
                 learning.note(index)
             slot = slots[index]
@@ -102,7 +104,6 @@ class Hooks:
             if slot.bucket.started:
                 gradients.late.note(slot)
                 return
-            grad = param.grad
             if standing.direct and not slot.taken and grad.layout is strided:
                 slot.view.copy_(grad)  # half of our CPU time; past the cache it is no faster
             else:

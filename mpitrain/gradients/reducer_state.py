@@ -554,7 +554,7 @@ def _usual_flags(
 
 def read_flags(flags: torch.Tensor, count: int) -> tuple[list[bool], list[int], list[bool]]:
     """Return (used per parameter, indices of late parameters, active per rank)."""
-    bits = flags.ne(0).tolist()
+    bits = flags.bool().tolist()
     used, is_late, active = bits[:count], bits[count : 2 * count], bits[2 * count :]
     late = [index for index in range(count) if is_late[index]] if any(is_late) else []
     return used, late, active

@@ -148,5 +148,6 @@ def test_a_mask_after_the_wrap_trains_like_a_mask_on_the_incoming_gradient(optio
         opt.synchronize()
         return values(net)
 
+    network()  # draws the weights once, before the threads would race for the generator
     found, expected = run(3, lambda c: program(c, True)), run(3, lambda c: program(c, False))
     assert torch.equal(found[2], expected[2])
