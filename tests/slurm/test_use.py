@@ -124,6 +124,20 @@ def test_srun_takes_no_argument_for_its_own(slurm, tmp_path):
     assert [json.loads((tmp_path / rank).read_text()) for rank in "01"] == [words, words]
 
 
+def test_a_launch_on_one_node_has_the_step_variables_of_srun(slurm, tmp_path):
+    (tmp_path / "note.py").write_text(
+        "import os, sys\n"
+        "names = [x for x in os.environ if x.startswith(('SLURM_STEP_N', 'SLURM_STEP_T'))]\n"
+        "values = {x: os.environ[x] for x in [*sorted(names), 'SLURM_GTIDS']}\n"
+        "open(sys.argv[1] + os.environ['SLURM_PROCID'], 'w').write(repr(values))\n"
+    )
+    python = sys.executable
+    script = f"srun {python} note.py srun && {python} -m mpitrain launch note.py ours"
+    slurm.run("sbatch", "--wait", "--nodes=1", "--ntasks=2", f"--wrap={script}", cwd=tmp_path)
+    for rank in range(2):
+        assert (tmp_path / f"ours{rank}").read_text() == (tmp_path / f"srun{rank}").read_text()
+
+
 def is_within(lines, log):
     """Say whether `lines` stand in the log, in this order; a warning may come between them."""
     rest = iter(log)

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 import tiny_gpt2
 
+import mpitrain as mt
+
 pytestmark = pytest.mark.frameworks
 JOBS = Path(__file__).resolve().parents[2] / "jobs"
 
@@ -31,6 +33,7 @@ def test_finetune_writes_what_from_pretrained_loads_and_resumes_only_its_own_run
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
+    mt.allow("finished_run")  # this process stands for many starts
     finetune()
     finetune("--steps=6")
     printed = capsys.readouterr()

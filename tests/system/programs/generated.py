@@ -327,6 +327,7 @@ def run(folder, frameworks, seeds):
 
 
 if __name__ == "__main__":
+    mt.allow("finished_run")  # this process stands for many starts
     warnings.simplefilter("ignore")
     dist.init_process_group()
     first, count = map(int, sys.argv[3:])

@@ -680,7 +680,8 @@ def experiments():
         return fit("sweep", kind(), method, loader, max_steps=max_steps, **options)
 
     run()
-    with pytest.raises(mt.errors.Mismatch, match="this process has already finished"):
+    refusal = pytest.raises(mt.errors.Mismatch, match="this process has already finished")
+    with mock.patch("mpitrain.utils.refusals._allowed", set()), refusal:
         run()
     for change, text in [
         ({"fold": 1}, "indices"),
@@ -1256,6 +1257,7 @@ def generated_programs():
 
 
 if __name__ == "__main__":
+    mt.allow("finished_run")  # this process stands for many starts
     out, results = Path(sys.argv[1]), {}
     os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the first stop would apply to all later runs
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)

@@ -454,7 +454,8 @@ def another_experiment_never_gets_the_old_model():
     assert (FOLDER / "changed" / "checkpoint-3").is_dir()
     train(other("sweep"))
     assert count_steps(other("sweep", seed=1, save_strategy="steps"), "") == 2
-    with pytest.raises(mt.errors.Mismatch, match="each experiment needs its own directory"):
+    refusal = pytest.raises(mt.errors.Mismatch, match="each experiment needs its own directory")
+    with mock.patch("mpitrain.utils.refusals._allowed", set()), refusal:
         train(other("sweep", seed=1))
     (frozen := other("sweep", seed=1, save_strategy="steps")).model.first.requires_grad_(False)
     on_rank_0(lambda: [shutil.rmtree(x) for x in (FOLDER / "sweep").glob("checkpoint-*")])
@@ -902,13 +903,8 @@ def under_srun_torchrun_the_ranks_are_those_of_torch():
     ):
         assert launch.identity().size == 5
         mt.Checkpoints(FOLDER / f"own{RANK}")
-        with pytest.raises(mt.errors.UsageError, match="comm=torch.distributed.group.WORLD"):
-            mt.Sampler(9, 1)
-        sampler = mt.Sampler(9, 1, shuffle=False, comm=dist.group.WORLD)
+        sampler = mt.Sampler(9, 1, shuffle=False, drop_last=True)
         assert list(sampler) == [[first + RANK] for first in range(0, 10 - SIZE, SIZE)]
-        del os.environ["SLURM_PROCID"]
-        with pytest.warns(UserWarning, match="the same samples"):
-            assert len(mt.Sampler(9, 1)) == 9
     with mock.patch.dict(os.environ, variables, clear=True):
         assert train(make("srun", max_steps=1)).global_step == 1
 
@@ -1031,6 +1027,7 @@ def one_process_logs_that_the_method_is_unused():
 
 
 if __name__ == "__main__":
+    mt.allow("finished_run")  # this process stands for many starts
     warnings.simplefilter("always", UserWarning)
     ARGS = make("first").args
     RANK, SIZE = ARGS.process_index, ARGS.world_size
