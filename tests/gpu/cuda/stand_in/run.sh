@@ -66,5 +66,6 @@ unset PYTHONDONTWRITEBYTECODE  # pip compiled nothing, so each rank would compil
 export CUDA_STAND_IN=1 OMP_NUM_THREADS=1 PATH=$environment/bin:$PATH
 export PYTHONPATH=$PWD:$PWD/tests/gpu/cuda LD_LIBRARY_PATH=$built
 export MPITRAIN_TRITON=${MPITRAIN_TRITON:-0}  # the simulated GPUs run no machine code
+export ACCELERATE_USE_CPU=false  # they have no device files either
 export LD_PRELOAD=$built/libcudart.so:$built/libnccl.so.2
 exec "$python" "$@"
