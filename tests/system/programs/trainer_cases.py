@@ -949,9 +949,8 @@ def a_callback_that_changes_one_replica_is_noticed():
         trainer.model.second.weight.data *= 1 + trainer.args.process_index
 
     trainer = make("drift", At([1], change))
-    with mock.patch("mpitrain.optim.consistency.warn") as warn:
+    with pytest.raises(mt.errors.Disagreement, match="'second.weight' differs"):
         train(trainer, compressor="int8")
-    assert ("'second.weight' differs" in str(warn.call_args)) == (trainer.args.process_index < 2)
 
 
 class Merging(Model):
