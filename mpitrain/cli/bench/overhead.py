@@ -36,6 +36,7 @@ class Nothing:
     """A synchronizer whose operations go all the way through the engine and move nothing."""
 
     def __init__(self, lane):
+        mpitrain.allow("different_models", "same_batches")  # nothing is averaged
         self._caller, self._lane = lane._caller, lane.lane
 
     def begin(self, arena, adds):
@@ -70,7 +71,6 @@ class Nothing:
 
 def wrapped(way, schedule, comm, bucket_bytes):
     """Let a Way's optimizer be ours, with collectives of no rounds. Collective."""
-    mpitrain.allow("different_models", "same_batches")  # nothing is averaged
     way.optimizer = mpitrain.DistributedOptimizer(way.optimizer, way.model, comm, buffers="local",
                                                   schedule=schedule, bucket_bytes=bucket_bytes)
     way.schedule = schedule
