@@ -81,7 +81,7 @@ class SaveFailed(CheckpointError):
 
 
 class MPITrainWarning(Warning):
-    """The base class of all mpitrain warnings."""
+    """The base class of all mpitrain warnings. Ignoring it also hides those of the logger."""
 
 
 class MPITrainUserWarning(MPITrainWarning, UserWarning):

@@ -4,7 +4,7 @@ import logging
 import sys
 import warnings
 
-from mpitrain.errors import MPITrainUserWarning, MPITrainWarning, ResultWarning
+from mpitrain.errors import MPITrainUserWarning, MPITrainWarning
 
 ROOT = logging.getLogger("mpitrain")
 _copied: set[str] = set()
@@ -15,15 +15,6 @@ def get_logger(name: str) -> logging.Logger:
     logger = logging.getLogger(name)
     logger.addFilter(_passes_filters)
     return logger
-
-
-def log_result(logger: logging.Logger, text: str, *values: object) -> None:
-    """Log a known harm to the result, or raise if a filter of ours says so, at any log level."""
-    action = _find_action(text % values, ResultWarning, MPITrainWarning)
-    if action == "error":
-        raise ResultWarning(text % values)
-    if action != "ignore":
-        logger.warning(text, *values, stacklevel=2)
 
 
 def note(text: str, level: int = logging.WARNING) -> None:

@@ -60,8 +60,6 @@ def test_one_filter_makes_only_doubtful_results_fatal(caplog):
         LOG.warning("slow too")
         with pytest.raises(errors.ResultWarning, match="warned"):
             warn("warned", errors.ResultWarning)
-        with pytest.raises(errors.ResultWarning, match="logged 1"):
-            log.log_result(logging.Logger("silent", logging.ERROR), "logged %d", 1)
     assert caplog.messages == ["slow too"]
 
 
@@ -70,7 +68,7 @@ def test_a_filter_for_all_warnings_leaves_the_log_as_it_was(action, caplog):
     with warnings.catch_warnings():
         warnings.simplefilter(action)
         warnings.simplefilter(action, (UserWarning, FutureWarning))
-        log.log_result(LOG, "logged")
+        LOG.warning("logged")
     assert caplog.messages == ["logged"]
 
 
