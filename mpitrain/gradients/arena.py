@@ -319,11 +319,14 @@ def kinds_of(params, order, codes=None, shardings=(), dtypes=None):
     return [(dtypes[i], params[i].device, codes.get(i)) for i in order]
 
 
-def forms(params):
-    """Return all that an arena depends on in `params`: another result asks for another arena."""
+def forms(params, any_dtype=True):
+    """Return all that an arena depends on in `params`: another result asks for another arena.
+
+    any_dtype: whether some may have grad_dtype=None, so that their own dtype counts.
+    """
     tensor = torch.Tensor
-    return [*map(_dtype, params), *map(tensor.numel, params), *map(tensor.stride, params),
-            *map(tensor.get_device, params), *map(grad_dtype_of, params)]
+    return [*map(grad_dtype_of, params), *map(tensor.numel, params), *map(tensor.stride, params),
+            *map(tensor.get_device, params), *map(_dtype, params if any_dtype else ())]
 
 
 def place_of(tensor):

@@ -7,7 +7,6 @@ gradients as arguments, and does not count.
 
 from collections.abc import Iterable
 from functools import partial
-from itertools import chain
 from typing import Any
 
 from torch.utils.hooks import RemovableHandle
@@ -25,29 +24,31 @@ class ProgramHooks:
 
     def __init__(self, handles: Iterable[RemovableHandle]) -> None:
         self._tables: list[Any] = [handle.hooks_dict_ref() for handle in handles]
-        self._ids: list[int] = []  # of the hooks in `_tables` at the last look
+        self._next_id = -1  # torch numbers all hooks; with this number next, none is new
         self._on_parameters = False
         self._on_nodes = False  # since the last call of `exist`
 
     def exist(self) -> bool:
         """Return whether there are any. Call it in the first hook of a backward."""
-        ids = list(chain.from_iterable(map(dict.keys, self._tables)))
-        if ids != self._ids:
-            self._ids = ids
-            hooks = [hook for table in self._tables for hook in table.values()]
+        next_id = RemovableHandle.next_id
+        if self._on_parameters or next_id != self._next_id:
+            crowded = (table for table in self._tables if len(table) > 1)
+            hooks = (hook for table in crowded for hook in table.values())
             self._on_parameters = not all(map(_is_ours, hooks))
-        self.look_at_node()
+        self._next_id = next_id + self.look_at_node()
         on_nodes = self._on_nodes
         self._on_nodes = False
         return self._on_parameters or on_nodes
 
-    def look_at_node(self) -> None:
-        """Note whether the node that is running has hooks."""
+    def look_at_node(self) -> int:
+        """Note whether the node that is running has hooks. Return how many this has numbered."""
         node = current_autograd_node()
-        if node is not None and not self._on_nodes:
-            handle = node.register_hook(_do_nothing)
-            self._on_nodes = len(handle.hooks_dict_ref()) > 1
-            handle.remove()
+        if node is None or self._on_nodes:
+            return 0
+        handle = node.register_hook(_do_nothing)
+        self._on_nodes = len(handle.hooks_dict_ref()) > 1
+        handle.remove()
+        return 1
 
 
 def _is_ours(hook: object) -> bool:

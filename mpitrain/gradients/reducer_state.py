@@ -131,7 +131,7 @@ class BufferLayout:
             self.schedule = self._schedule_class(self.arena.owners(), order)
 
     def is_stale(self) -> bool:
-        return forms(self.params) != self._forms
+        return forms(self.params, self.any_dtype) != self._forms
 
     def rebuild(self, added: Sequence[int] = ()) -> None:
         """Allocate the buffer for the parameters as they are, plus those in `added`. Local."""
@@ -148,7 +148,7 @@ class BufferLayout:
         options = {"groups": groups, "dtypes": self.dtypes(), **self._options}
         self.arena = Arena(self.params, order, self._limit, **options)
         self.any_dtype = None in map(grad_dtype_of, self.params)
-        self._forms = forms(self.params)
+        self._forms = forms(self.params, self.any_dtype)
         self.format = _describe_format(self.arena.slots)
         for slot, expected in zip(self.arena.slots, hook_calls, strict=True):
             slot.expected = expected
