@@ -24,11 +24,12 @@ AWAIT_CTRL_C = """if step == 38:
         while not __import__("os").path.exists("runs/mine/stop"):
             time.sleep(0.01)
         time.sleep(mt.comm.stopping.LOOK_EVERY)"""
-# The shared ranks take a real warning for a failure.
-PRINT_WARNINGS = """from unittest import mock
-show = lambda text, kind: print(kind.__name__, ":", text)
-with mock.patch("mpitrain.optim.consistency.warn", show):
-    exec({!r})"""
+# An uncaught error would end the shared ranks.
+PRINT_ERROR = """import mpitrain
+try:
+    exec({!r})
+except mpitrain.errors.Error as error:
+    print(type(error).__name__, ":", error)"""
 
 
 def sessions(page) -> list[Block]:
@@ -105,11 +106,11 @@ def test_the_options_of_the_page_do_not_change_the_training(manual):
     manual.run((folder / "hang.py").read_text().replace("3600", "0"))
 
 
-def test_a_rank_that_changes_its_weights_gives_the_warning_of_the_page(manual):
+def test_a_rank_that_changes_its_weights_gives_the_error_of_the_page(manual):
     drift = "model[0].weight.data.mul_(1 - 0.1 * comm.rank)"
     source = program().replace(SLEEP, drift).replace("step < 100", "step < 5")
 
-    output = manual.run(PRINT_WARNINGS.format(source)).output
+    output = manual.run(PRINT_ERROR.format(source)).output
     assert shows("... " + blocks("stopping.md", "text")[-1].text, output), output
 
 

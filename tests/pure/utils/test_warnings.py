@@ -1,6 +1,5 @@
 """Warnings have categories of our own, and the logger "mpitrain" carries the other messages."""
 
-import logging
 import re
 import subprocess
 import sys
