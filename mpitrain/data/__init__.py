@@ -43,7 +43,7 @@ on workers or ranks, wrap the dataset in `Seeded`.
 import random
 import sys
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import islice
 
 import numpy
@@ -616,14 +616,18 @@ def permuted(indices, length, seed, epoch):
     """
     bits = max(6, (length - 1).bit_length())
     low = numpy.uint64(bits // 2)
-    key = _mixed(_mixed(numpy.array([seed], numpy.uint64)) + numpy.uint64(epoch))
-    keys = _mixed(key + numpy.arange(1, 9, dtype=numpy.uint64) * numpy.uint64(0x9E3779B97F4A7C15))
+    keys = _round_keys(seed, epoch)
     out = indices.copy()
     outside = numpy.arange(len(out))
     while len(outside):
         out[outside] = _feistel(out[outside], low, numpy.uint64(bits) - low, keys)
         outside = outside[out[outside] >= length]
     return out
+
+
+@lru_cache(maxsize=8)
+def _round_keys(seed, epoch):
+    return tuple(_random_bits(numpy.arange(8, dtype=numpy.uint64), seed, epoch))
 
 
 def _random_bits(positions, seed, epoch):

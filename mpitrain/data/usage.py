@@ -53,7 +53,7 @@ def _watch_optimizers() -> None:
         global _plain_steps
         _plain_steps += 1
 
-    register_optimizer_step_post_hook(torch_compat.disable_dynamo(count))
+    register_optimizer_step_post_hook(torch_compat.never_compile(count))
 
 
 def _count_backward_passes() -> int:

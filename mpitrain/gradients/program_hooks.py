@@ -18,8 +18,8 @@ class ProgramHooks:
     """Watches the parameters that mpitrain's post-accumulate-grad hooks `handles` are on.
 
     torch lists the hooks of an AccumulateGrad node only to one who adds another, which is too slow
-    for every gradient. So a backward looks at its first node. It looks at all only if it is the
-    first backward, or if the program is known to have hooks.
+    for every gradient. So after any new hook, a backward looks at its first node. It looks at all
+    only if it is the first backward, or if the program is known to have hooks.
     """
 
     def __init__(self, handles: Iterable[RemovableHandle]) -> None:
@@ -31,10 +31,11 @@ class ProgramHooks:
     def exist(self) -> bool:
         """Return whether there are any. Call it in the first hook of a backward."""
         next_id = RemovableHandle.next_id
-        if self._on_parameters or next_id != self._next_id:
-            crowded = (table for table in self._tables if len(table) > 1)
-            hooks = (hook for table in crowded for hook in table.values())
-            self._on_parameters = not all(map(_is_ours, hooks))
+        if next_id == self._next_id and not (self._on_parameters or self._on_nodes):
+            return False
+        crowded = (table for table in self._tables if len(table) > 1)
+        hooks = (hook for table in crowded for hook in table.values())
+        self._on_parameters = not all(map(_is_ours, hooks))
         self._next_id = next_id + self.look_at_node()
         on_nodes = self._on_nodes
         self._on_nodes = False

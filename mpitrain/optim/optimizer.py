@@ -104,7 +104,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     All ranks must call it. It checks that their models and options are equal, and broadcasts
     parameters and buffers from rank 0. If the loss is a mean over the batch, n ranks with batch
     size b compute what one process computes with batch size n * b. During backward, `p.grad` is
-    None while its bucket is in flight; afterwards it is the average, or None if no rank used `p`.
+    None while its bucket is in flight, unless the program has gradient hooks. Afterwards it is the
+    average, or None if no rank used `p`.
 
     The wrapper shares `param_groups`, `state` and `defaults` with `optimizer`, so schedulers,
     GradScaler and torch's `clip_grad_norm_` work with it. An earlier wrapper of the same
@@ -278,8 +279,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients as in torch: to None, or to zeros if `set_to_none` is False.
 
-        It communicates only to complete a backward that raised on all ranks, or to take in a
-        parameter group that was added to the wrapped optimizer directly.
+        It communicates only to complete a backward that raised, or to take in a parameter group
+        that was added to the wrapped optimizer directly.
         """
         parts = self._coordinator
         if parts is None:

@@ -11,7 +11,7 @@ from mpitrain.runtime.preemption.signals import polling
 from mpitrain.utils import refusals
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.torch_compat import disable_dynamo, never_compile
+from mpitrain.utils.torch_compat import never_compile
 
 OTHER_STEPS = 16  # in a row; an inner loop of meta-learning usually takes fewer
 
@@ -103,5 +103,5 @@ def _step_watchers() -> dict[int, Callable[[Optimizer], None]]:
         for watcher in watchers.copy().values():
             watcher(optimizer)
 
-    register_optimizer_step_post_hook(disable_dynamo(notify))
+    register_optimizer_step_post_hook(never_compile(notify))
     return watchers
