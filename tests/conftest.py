@@ -145,7 +145,7 @@ def allow_nothing():
     """`mt.allow`, and a stop that suspends the checks, hold for one test."""
     yield
     refusals._allowed.clear()
-    polling.stopping = False
+    polling.requested = polling.stopping = False
 
 
 @pytest.fixture(scope="session")

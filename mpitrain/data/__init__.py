@@ -57,6 +57,7 @@ from mpitrain.data.resume import Phase, Position, draw_loader_seed
 from mpitrain.data.usage import NextLoop, Usage
 from mpitrain.data.weights import SampleWeights, check_digest
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.runtime.preemption.signals import is_stopping
 from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import DATASET
 
@@ -153,7 +154,7 @@ class Sampler(torch.utils.data.Sampler):
         self._resumed = False   # whether a saved epoch is to be continued
         self._generator = None  # what torch's generator was before the loader drew from it
         if self.size > 1:
-            checks.dividing_samplers[id(self)] = self
+            checks.dividing_samplers[id(self)] = self._usage
 
     def _check_division(self):
         """Raise unless all samples can be divided into equally many batches, none of them empty."""
@@ -284,11 +285,12 @@ class Sampler(torch.utils.data.Sampler):
     def _check_evaluation(self, start):
         """Raise if an evaluation that began at sample `start` leaves out samples."""
         count = (self.length - start) // self.global_batch * self.global_batch
-        if count < self.length and not (self._usage.trains or self._may_drop):
+        if count < self.length and not (self._usage.trains or self._may_drop or is_stopping()):
             raise UsageError(
                 f"this loop trains nothing, and reads only {count} of {self.length} samples, in "
                 f"whole batches of {self.size} ranks x batch_size {self.batch_size}: give the "
-                "Sampler drop_last=False to read them all, or drop_last=True if that is intended")
+                "Sampler drop_last=False to read them all, and comm='self' too if only one rank "
+                "evaluates. Give it drop_last=True if it also serves training")
 
     @contextmanager
     def _reading(self, positions):

@@ -36,7 +36,7 @@ from mpitrain.utils.refusals import refuse
 
 ROWS = 64  # sampled from each tensor or array
 _latest: dict[tuple[int, int], str] = {}  # (rank, size): digest of the latest dataset
-dividing_samplers: WeakValueDictionary[int, Any] = WeakValueDictionary()  # by id
+dividing_samplers: WeakValueDictionary[int, Any] = WeakValueDictionary()  # Usage, by id
 
 
 def check_data(loader: Any, comm: Any = None) -> None:
@@ -77,6 +77,11 @@ def note(dataset: Any, rank: int, size: int) -> None:
     """Record a Sampler's dataset for the next optimizer's first step. Local."""
     if size > 1:
         _latest[rank, size] = digest(dataset)
+
+
+def is_training_divided() -> bool:
+    """Return whether this process trains on a Sampler that divides its data among the ranks."""
+    return any(usage.trains for usage in list(dividing_samplers.values()))
 
 
 def take_noted(comm: Group) -> str:

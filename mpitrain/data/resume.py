@@ -24,6 +24,7 @@ import torch
 from mpitrain.comm import ranks
 from mpitrain.data.usage import count_training
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.runtime.preemption.signals import is_stopping
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.refusals import is_allowed, refuse
 
@@ -145,7 +146,8 @@ class Position:
             self.generator = torch.get_rng_state()
         self.phase, self._rollback, visit = Phase.READY, None, self._visit
         for batch in source:
-            self._raise_fault()
+            if self._fault and not is_stopping():  # the stop's save is still to come
+                self._raise_fault()
             self.consumed += unit
             self.phase, self._saved, self.unmarked = Phase.RUNNING, None, False
             yield self.consumed // unit - 1, batch

@@ -75,10 +75,11 @@ class Usage:
 
     def __init__(self) -> None:
         self.trains = False
-        self._draws = 0  # consecutive loops of one batch, after each of which the program trained
+        self._draws = 0  # consecutive short loops, after each of which the program trained
         self._peeked = 0  # batches that were yielded again since the program last trained
         self._training: tuple[int, int] | None = None  # `count_training` when the last loop began
         self._had_grad = True  # whether grad mode was on then
+        self._has_evaluated = False  # a whole loop has run without training
         self._others = _training_batches  # at the end of the last whole loop
         self._idle_loops = 0  # whole loops without training, each after training on other data
 
@@ -96,7 +97,8 @@ class Usage:
     def note_end(self) -> int:
         """Note the end of a loop; return how many loops so far looked like validations."""
         self.note_batch()
-        self._draws = 0
+        self._draws = self._peeked = 0
+        self._has_evaluated |= not self.trains
         self._idle_loops += not self.trains and self._others != _training_batches
         self._others = _training_batches
         return self._idle_loops
@@ -104,6 +106,8 @@ class Usage:
     def is_peek(self, batches: int) -> bool:
         """Return whether the last loop, unfinished after so many batches, is a peek so far."""
         if self._draws or self._peeked + batches > MAX_PEEKED:
+            return False
+        if self._peeked and not self._had_grad:  # single batches, as for an estimate of the loss
             return False
         return not self._has_trained()
 
@@ -115,11 +119,11 @@ class Usage:
         if not self._has_trained():
             return NextLoop.CONTINUES
         self._peeked = 0
-        self._draws = self._draws + 1 if batches == 1 else 0
+        self._draws = self._draws + 1 if batches <= MAX_PEEKED else 0
         if torch.is_grad_enabled():
             self.trains |= self._draws > 1 and self._had_grad
             return NextLoop.CONTINUES
-        draws_without_grad = batches == 1 and not self._had_grad
+        draws_without_grad = batches == 1 and not (self._had_grad or self._has_evaluated)
         return NextLoop.CONTINUES if self.trains or draws_without_grad else NextLoop.BEGINS_EPOCH
 
     def leave_finished(self) -> None:

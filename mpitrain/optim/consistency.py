@@ -160,8 +160,8 @@ class DriftCheck:
 
     Call `take` for each message that can carry a checksum, and `sample` whenever the weights should
     be equal. It counts the messages, not the steps, since a faulty rank may skip a step. On a GPU,
-    a sample is sent one message later, so that the host need not wait for it. The first message
-    compares the datasets instead.
+    a sample is sent one message later, so that the host need not wait for it. The first message,
+    and each with a sample, also compares the dataset that a Sampler has begun to divide.
 
     Only the `reduced` ones must be equal. The rest are compared unless another method reduces them,
     or they differ by design: before they are first trained.
@@ -237,15 +237,14 @@ class DriftCheck:
         if self._reads_late:
             copies, self._postponed = self._postponed, copies
         if self._messages == 1 and self._comm.size > 1:
-            data = checks.take_noted(self._comm)
-            return Sample(crc32(data.encode()), partial(self._report_data, data))
+            copies = {}
         if copies is None:
             return None
         sketches = {name: copy.result() for name, copy in copies.items() if copy.result().numel()}
         self.in_doubt &= not sketches
-        values = list(sketches.values())
+        values, data = list(sketches.values()), checks.take_noted(self._comm)
         checksum = crc32(torch.cat(values).view(torch.uint8).numpy().data) if values else 0
-        return Sample(checksum, partial(self._report, sketches))
+        return Sample(crc32(data.encode(), checksum), partial(self._report, sketches, data))
 
     def expect_message(self, optimizer: torch.optim.Optimizer) -> None:
         """Note a fault if `optimizer` keeps stepping with gradients, yet nothing is sent."""
@@ -286,11 +285,9 @@ class DriftCheck:
             for name in own:
                 self._names.pop(id(self._params.pop(name)), None)
 
-    def _report_data(self, data: str) -> None:
+    def _report(self, sketches: dict[str, torch.Tensor], data: str) -> None:
         if text := checks.describe_different_data(self._comm.all_gather_object(data)):
             self._faults.note("different_data", text, Disagreement)
-
-    def _report(self, sketches: dict[str, torch.Tensor]) -> None:
         self._drop_per_rank()
         first = self._comm.broadcast_object(sketches)
         common = [name for name in self._params if name in first and name in sketches]

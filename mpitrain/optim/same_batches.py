@@ -134,7 +134,7 @@ class SameBatchesCheck:
         if self._recorder is not None:
             self._inputs.append(self._recorder.close())
             self._recorder = None
-        if checks.dividing_samplers or refusals.is_allowed("same_batches"):
+        if checks.is_training_divided() or refusals.is_allowed("same_batches"):
             self.close()
         elif FIRST_STEP <= self._steps + 1 <= LAST_STEP:
             self._recorder = InputRecorder(self._device)

@@ -7,18 +7,13 @@ from torch import Tensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from mpitrain.errors import Error, UsageError
-from mpitrain.runtime.preemption.signals import polling
+from mpitrain.runtime.preemption.signals import is_stopping
 from mpitrain.utils import refusals
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import never_compile
 
 OTHER_STEPS = 16  # in a row; an inner loop of meta-learning usually takes fewer
-
-
-def is_stopping(comm: Comm) -> bool:
-    """Return whether this rank knows of a request to save and stop."""
-    return polling.stopping or bool(comm.control.stop or comm.control.word.stop)
 
 
 class Faults:
@@ -37,7 +32,7 @@ class Faults:
             self._error = error(refusals.describe(case, text))
 
     def raise_noted(self) -> None:
-        if self._error is not None and not is_stopping(self._comm):
+        if self._error is not None and not (self._comm.control.word.stop or is_stopping()):
             error, self._error = self._error, None
             raise error
 

@@ -112,6 +112,8 @@ def test_the_loader_given_to_batches_is_checked(comm, is_allowed):
     loader = DataLoader(subset(comm, False), batch_sampler=sampler)
     net = torch.nn.Linear(1, 1)
     opt = mt.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net, comm)
+    net(torch.ones(1)).sum().backward()  # a warm-up
+    opt.step()
     with refused(not is_allowed, "random_split"):
         for _ in sampler.epochs(1):
             for _, (x,) in sampler.batches(loader, limit=3):

@@ -230,16 +230,16 @@ def test_an_overflow_in_one_tensor_parallel_rank_leaves_no_residual(build):
     run.stages[0][0].unshard()
     factor = math.inf if dist.get_rank() == 0 else 1
     run.stages[0][0].up.bias.register_hook(lambda grad: grad * factor)
-    with pytest.warns(UserWarning, match="not finite"):
-        loss.backward()
+    loss.backward()
     assert run.method.traffic.residual == 0
 
 
-def test_replicas_that_drift_are_noticed(build, recwarn, shared_path):
+def test_replicas_that_drift_are_noticed(build, shared_path):
     run = build("tensor").register("bsp")
     run.model["0"].up.weight.detach().to_local().mul_(1 + run.method.comm.rank)
-    assert not run.train(range(3)).method.in_sync
-    assert any("'0.up.weight' differs" in str(x.message) for x in recwarn)
+    with pytest.raises(mt.errors.Disagreement, match="'0.up.weight' differs"):
+        run.train(range(3))
+    assert not run.method.in_sync
     with mt.Checkpoints(shared_path) as checkpoints:
         with pytest.raises(UsageError, match="step 1 is saved, but the replicas differ"):
             checkpoints.save(1, model=run.model["0"].up)

@@ -78,8 +78,17 @@ def test_programs_that_resemble_it_train(comm):
         train(loss_of)
 
 
-def test_a_stop_comes_before_the_refusal(comm, monkeypatch):
-    monkeypatch.setattr("mpitrain.runtime.preemption.signals.polling.stopping", True)
+def test_only_a_sampler_that_serves_training_ends_the_check():
+    sampler = mt.Sampler(640, 2, drop_last=False)
+    with pytest.raises(mt.errors.UsageError, match=REFUSAL):
+        train(undivided)
+    batches = iter(sampler)
+    train(lambda model, step: next(batches) and undivided(model, step))
+
+
+def test_a_request_that_only_the_launcher_has_comes_before_the_refusal(monkeypatch, tmp_path):
+    (tmp_path / "stop").touch()
+    monkeypatch.setattr("mpitrain.runtime.launch.launched", lambda: str(tmp_path))
     train(undivided)
 
 

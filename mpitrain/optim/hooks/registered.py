@@ -39,8 +39,8 @@ from mpitrain.optim.method.dcp_state import Stateful, pack
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.optim.optimizer import DistributedOptimizer
 from mpitrain.optim.options import Options, check_combination, check_momentum, resolve_method
-from mpitrain.optim.step_checks import is_stopping
 from mpitrain.runtime import handled
+from mpitrain.runtime.preemption.signals import is_stopping
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
@@ -492,7 +492,7 @@ class RegisteredMethod:
             self._discarded.roll_back()
         if self._optimizer_steps.stepped:
             text = "state_dict() lacks a step of only some optimizers: call synchronize() first"
-            if is_stopping(self.comm):
+            if is_stopping():
                 warn(text, ResultWarning)
             else:
                 refuse("dropped_state", text)

@@ -234,11 +234,12 @@ class Ending:
         """Close, and forget this rank's request to stop."""
         self.close()
         self.comm.control.stop, self.comm.control.reason = False, 0
+        polling.requested = False
 
     def _ask(self, reason):
         self._reasons.add(reason)
         self.comm.control.reason = max(map(BY_STRENGTH.index, self._reasons))
-        self.comm.control.stop = True
+        self.comm.control.stop = polling.requested = True
 
     def catch(self, numbers, chain=False):
         """Let the first signal ask for a stop; a second of its kind does what it did before.

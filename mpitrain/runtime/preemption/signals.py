@@ -31,6 +31,7 @@ class Polling:
     def __init__(self) -> None:
         self.possible = False  # it has a DistributedOptimizer, and may poll only once an epoch
         self.active = False  # it has read `stop_requested`, or made an Ending
+        self.requested = False  # a signal or the clock has asked this rank to stop
         self.stopping = False  # it has been told to stop
         self._recorded = False
 
@@ -44,6 +45,12 @@ class Polling:
 
 
 polling = Polling()
+
+
+def is_stopping() -> bool:
+    """Return whether a stop was requested. A program may poll late or never; the launcher knows."""
+    run_dir = launch.launched()
+    return polling.requested or polling.stopping or bool(run_dir and outcome.asked(run_dir))
 
 
 def watch_engine(engine: Any) -> None:

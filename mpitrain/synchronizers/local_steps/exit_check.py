@@ -18,9 +18,7 @@ from torch.jit import ScriptModule
 from torch.nn import Module
 
 from mpitrain.gradients import left_behind
-from mpitrain.runtime import launch
-from mpitrain.runtime.preemption import outcome
-from mpitrain.runtime.preemption.signals import polling
+from mpitrain.runtime.preemption.signals import is_stopping
 from mpitrain.utils.user_code import warn
 
 _due: dict["ExitCheck", str] = {}  # with the program's name for what has `synchronize()`
@@ -90,7 +88,7 @@ def _register() -> None:
 
 def warn_if_due() -> None:
     """Warn once, whatever the number of methods, unless the program has failed or was stopped."""
-    if not _due or hasattr(sys, "last_value") or _was_stopped():
+    if not _due or hasattr(sys, "last_value") or is_stopping():
         return
     warn(
         "the program has ended within a round of local steps, so its ranks hold different models: "
@@ -98,9 +96,3 @@ def warn_if_due() -> None:
         "save or export the model",
         stacklevel=2,  # no line of the program is left to name, and ours would not help
     )
-
-
-def _was_stopped() -> bool:
-    """A program with signal handlers of its own does not poll; then the launcher knows."""
-    run_dir = launch.launched()
-    return polling.stopping or bool(run_dir and outcome.asked(run_dir))

@@ -230,3 +230,33 @@ def test_a_peek_after_a_load_changes_neither_batches_nor_random_numbers(done):
     next(iter(loader))
     assert sampler.epoch == 0
     assert read(loader) == IN_ORDER[done:] and torch.equal(torch.get_rng_state(), before)
+
+
+def test_short_loops_between_steps_go_on_after_the_first_step():
+    _, loader = make(40)
+    found = []
+    for _ in range(3):
+        found.append(read(islice(loader, 2)) + read(islice(loader, 2)))
+        learn()
+    assert sum(sum(found[1:], []), []) == list(range(4, 20))
+
+
+def test_draws_without_gradients_repeat_only_the_first_batch():
+    _, loader = make()
+    with torch.no_grad():
+        assert [next(iter(loader)).tolist() for _ in range(4)] == [IN_ORDER[0], *IN_ORDER[:3]]
+
+
+def test_a_picture_after_each_validation_costs_no_batch():
+    _, loader = make(8)
+    for _ in range(3):
+        learn()
+        with torch.no_grad():
+            assert read(loader) == IN_ORDER
+            next(iter(loader))
+
+
+def test_an_evaluation_before_the_save_of_a_stop_is_not_refused(monkeypatch):
+    monkeypatch.setattr("mpitrain.runtime.preemption.signals.polling.requested", True)
+    with torch.no_grad():
+        assert read(make()[1]) == IN_ORDER
