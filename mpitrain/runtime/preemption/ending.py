@@ -116,6 +116,7 @@ class Ending:
         if first:  # 0 may only be the default
             steps.note_step(first)
         polling.active = True
+        polling.stopping = False  # the process trains again, as a notebook does after a stop
         self._handlers = []  # that `catch` has installed
         self._is_implicit = False
         if self._run_dir and not launch.launched():
