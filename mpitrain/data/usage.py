@@ -43,15 +43,16 @@ class NextLoop(enum.Enum):
 def count_training() -> tuple[int, int]:
     """Return a value that changes when this process trains."""
     _watch_optimizers()
-    # A DistributedOptimizer may step its inner optimizer later, even during an evaluation.
-    return _count_backward_passes(), steps.made or _plain_steps
+    return _count_backward_passes(), steps.made + _plain_steps
 
 
 @functools.cache
 def _watch_optimizers() -> None:
     def count(*_: object) -> None:
         global _plain_steps
-        _plain_steps += 1
+        # A DistributedOptimizer may step its inner optimizer later, even during an evaluation.
+        if torch.is_grad_enabled() or not steps.made:
+            _plain_steps += 1
 
     register_optimizer_step_post_hook(torch_compat.never_compile(count))
 
