@@ -89,7 +89,6 @@ MOVED = {
     "advise.steps": "cli.perfmodel.step_model",
     "advise.traced": "cli.advise.trace_profile",
     "advise.unequal": "cli.perfmodel.step_model",
-    "bench": "cli.bench",
     "bench.codes": "cli.bench.compressors",
     "bench.pauses": "cli.bench.stragglers",
     "bench.statistics": "cli.common.statistics",
@@ -118,10 +117,8 @@ MOVED = {
     "doctor_ranks": "cli.doctor",
     "launcher": "cli.launcher",
     "plotting": "cli.common.plotting",
-    "preflight": "cli.preflight",
     "reports": "cli.reports",
     "submit": "cli.submit",
-    "tuning": "cli.tuning",
     # comm
     "alone": "comm.alone",
     "announcing": "comm.announcing",

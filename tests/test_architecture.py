@@ -24,7 +24,7 @@ LAYERS = [
     {"optim", "checkpoint", "backend"},
     {"horovod", "lightning", "pytorch_lightning", "shared_run", "start", "transformers"},
     {"cli"},
-    {"__main__"},
+    {"__main__", "bench", "preflight", "tuning"},  # what `python -m` runs
 ]
 CLI_LAYERS = [  # the same rule within cli/
     {"common", "rollback_adapters"},
@@ -193,7 +193,7 @@ def test_every_part_has_a_layer():
 
 
 def test_the_top_level_stays_small():
-    assert len(list((ROOT / "mpitrain").glob("*.py"))) <= 8
+    assert len(list((ROOT / "mpitrain").glob("*.py"))) <= 11
     assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 18
 
 

@@ -55,7 +55,7 @@ class Blocks(RowCodec):
     def _kernels(self) -> Kernels | None:
         return Kernels(torch.uint8, *self.grid) if self._keeps_methods_of(Blocks) else None
 
-    def drawn(self, seed: int) -> Any:
+    def with_seed(self, seed: int) -> Any:
         return reseeded(self, seed) if self.grid.draws else self
 
     def length(self, count: int) -> int:
@@ -247,7 +247,7 @@ class TernGrad(Blocks):
     """
 
     seed: int = field(default=0, compare=False)
-    answer = Int8("stochastic")
+    mean_compressor = Int8("stochastic")
     grid = Grid(2, 1, draws=True)
 
 
@@ -266,7 +266,7 @@ class Natural(RowCodec):
     unit: ClassVar[int] = 64
     feedback: ClassVar[bool] = False
     talk = staticmethod(two_step)
-    drawn = reseeded
+    with_seed = reseeded
     stochastic = True
     _native = "power"
     _lowest: ClassVar[int] = 37  # the biased float32 exponent sent as 0, as in native/casts.c

@@ -74,7 +74,7 @@ class Votes(SignBits):
     feedback: ClassVar[bool] = False
     scaled = False
     stochastic = True
-    drawn = reseeded
+    with_seed = reseeded
 
     def talk(
         self, codec: Any, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext

@@ -55,7 +55,7 @@ class EFSign(Blocks):
     """
 
     feedback = True
-    answer = Int8()
+    mean_compressor = Int8()
     grid = Grid(2, 1, Rule.AVERAGE)
 
 
@@ -73,7 +73,7 @@ class OneBit(RowCodec):
     unit: ClassVar[int] = BLOCK
     feedback: ClassVar[bool] = True
     talk = staticmethod(two_step)
-    answer = Int8()
+    mean_compressor = Int8()
     _native = "signs"
 
     def length(self, count: int) -> int:

@@ -70,6 +70,10 @@ class Gossip:
     state_kinds: ClassVar[tuple[str, ...]] = ()
     waits_for_all_ranks: ClassVar[bool] = False
 
+    @property
+    def same_order(self) -> bool:
+        return self.waits
+
     def __post_init__(self) -> None:
         checks.steps(self, every=1, start=0)
         if self.consensus is not None:

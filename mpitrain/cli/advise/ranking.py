@@ -15,8 +15,9 @@ from mpitrain.cli.perfmodel.network import Cluster, make_cluster
 from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.cli.perfmodel.step_model import Step, dense_step, method_step, with_straggler
 from mpitrain.compressors import Threshold
+from mpitrain.compressors.protocol import traits_of as compressor_traits
 from mpitrain.errors import UsageError
-from mpitrain.synchronizers import LASG
+from mpitrain.synchronizers import LASG, traits_of
 
 BASELINE = 'schedule="wait_free"'
 REFERENCE_SPEEDS = Speeds()
@@ -142,7 +143,7 @@ def check(method: str, options: Options) -> None:
     if isinstance(synchronizer, LASG):
         hint = "measure its bytes with mpitrain compare"
         raise UsageError(f"method {method!r}: the uploads it skips depend on the gradients; {hint}")
-    sends_deltas = synchronizer and not getattr(synchronizer, "sends_gradients", False)
-    if sends_deltas and not getattr(compressor, "moves", True):
+    sends_deltas = synchronizer and not traits_of(synchronizer).sends_gradients
+    if sends_deltas and not compressor_traits(compressor).supports_deltas:
         problem = "this compressor is for gradients, but the synchronizer sends parameter deltas"
         raise UsageError(f"method {method!r}: {problem}; choose ef_sign or top_k")

@@ -38,7 +38,7 @@ def main(argv):
     module = importlib.import_module(BENCHMARKS[argv[0]][0])
     if argv[0] in WITHOUT_RANKS:
         return module.main(argv)
-    return with_ranks("mpitrain.cli.bench", argv, module.check, module.main)
+    return with_ranks("mpitrain.bench", argv, module.check, module.main)
 
 
 def _usage():

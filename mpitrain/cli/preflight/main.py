@@ -13,7 +13,7 @@ MEASUREMENTS = 3  # a node is bad if it is slow in each: one that something dist
 
 def main(argv):
     """Start ranks that measure, or measure in a rank; return the exit code: 1 for a bad node."""
-    return with_ranks("mpitrain.cli.preflight", argv, check, run)
+    return with_ranks("mpitrain.preflight", argv, check, run)
 
 
 def check(argv):

@@ -28,7 +28,7 @@ def main(argv):
         argv = [*argv, *(["--aware", ",".join(aware)] if aware else []),
                 *(["--mapped"] if mapping.works(nodes) else []),
                 *(["--gates"] if gates.works() else [])]
-    return with_ranks("mpitrain.cli.tuning", argv, check, run)
+    return with_ranks("mpitrain.tuning", argv, check, run)
 
 
 def check(argv):

@@ -133,7 +133,7 @@ def test_an_exchange_has_the_bits_of_the_c_kernels(name, dtype, size, count):
 
     exchange = partial(codec.talk if name == "int1" else partial(two_step_as, torch.float32), codec)
     in_float32 = SimpleNamespace(talk=lambda _, *arguments: exchange(*arguments))
-    with only_triton(codec, getattr(codec, "answer", codec)):
+    with only_triton(codec, getattr(codec, "mean_compressor", codec)):
         assert meaned(in_float32, values, residual, segments, turn=4) == nbytes
 
     assert_same_bits(values, expected)

@@ -155,7 +155,7 @@ def test_a_number_is_rounded_as_often_as_the_paper_says(code, given, chances):
     values, found = torch.tensor(given, dtype=torch.float32), []
     message, total = torch.empty(1, code.length(2), dtype=torch.uint8), torch.empty(2)
     for seed in range(4000):
-        code.drawn(seed).encode(values, message[0], None)
+        code.with_seed(seed).encode(values, message[0], None)
         code.sum(message, total)
         found.append(total[0].item())
     for value, chance in chances.items():  # within 4 standard deviations
@@ -353,7 +353,7 @@ def test_native_and_torch_leave_the_same_bits(name, count, monkeypatch):
     if native.library() is None:
         pytest.skip("the native part is not built")
     code = NATIVE[name]
-    code = code.drawn(count) if hasattr(code, "drawn") else code
+    code = code.with_seed(count) if hasattr(code, "with_seed") else code
     draw = torch.Generator().manual_seed(count)
     values = (
         torch.randn(3, count, generator=draw)

@@ -27,7 +27,7 @@ def test_all_rows_at_once_have_the_bits_of_one_call_per_row(name, kernels):
     residual, decoded, its_residual, its_decoded = torch.zeros(4, 2000)
     for rank in range(7):
         chunk = slice(*bounds[rank : rank + 2])
-        seeded = codec.drawn(ctx.seed(3 * 7 + rank)) if hasattr(codec, "drawn") else codec
+        seeded = codec.with_seed(ctx.seed(3 * 7 + rank)) if hasattr(codec, "with_seed") else codec
         seeded.encode(values[chunk], expected[rank], its_residual[chunk])
         codec.sum(expected[rank : rank + 1], its_decoded[chunk])
 

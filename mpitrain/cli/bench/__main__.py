@@ -1,7 +1,0 @@
-"""`mpitrain launch -n 2 -m mpitrain.cli.bench all_reduce ...`: `mpitrain bench`, in ranks."""
-
-import sys
-
-from mpitrain.cli.bench.main import main
-
-sys.exit(main(sys.argv[1:]))

@@ -1,7 +1,0 @@
-"""`mpitrain launch -n 2 -m mpitrain.cli.tuning ...`: the command `mpitrain tune`, in ranks."""
-
-import sys
-
-from mpitrain.cli.tuning.main import run
-
-sys.exit(run(sys.argv[1:]))
