@@ -10,7 +10,7 @@ MPI. Read `optim.optimizer` first: it is where the parts meet.
 import importlib
 from typing import TYPE_CHECKING
 
-from mpitrain import _compat, errors
+from mpitrain import _pickles, errors
 
 __version__ = "0.5.0"
 
@@ -124,7 +124,7 @@ __all__ = [
     "note_step", "record", "should_save", "should_stop", "shutdown", "errors", "__version__",
 ]
 
-_compat.install()
+_pickles.install()
 importlib.import_module("mpitrain.runtime.first_import").begin()
 
 if not TYPE_CHECKING:  # or a type checker would accept any name
@@ -133,7 +133,7 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
         if home:
             globals()[name] = getattr(importlib.import_module(f"mpitrain.{home}"), name)
             return globals()[name]
-        return _compat.moved_module(__name__, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__():

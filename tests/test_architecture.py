@@ -14,7 +14,7 @@ FUNCTION_LINES, COLUMNS = 60, 100
 
 # From the bottom up. A module imports its own part and the parts of lower layers.
 LAYERS = [
-    {"errors", "trace", "_compat"},
+    {"errors", "trace", "_pickles"},
     {"config", "__init__"},
     {"utils", "collectives"},
     {"runtime", "executors", "compressors"},
@@ -35,7 +35,7 @@ CLI_LAYERS = [  # the same rule within cli/
     {"__init__", "inspect", "tuning", "compare"},
 ]
 COMPRESSOR_LAYERS = [  # as in compressors/__init__.py; a file may also import from its own layer
-    {"protocol", "compat", "formats", "stats"},
+    {"protocol", "formats", "stats"},
     {"native", "triton_kernels", "fused", "int8_blocks", "sweeps"},
     {"rows"},
     {"exchange", "pipeline"},
@@ -46,7 +46,7 @@ COMPRESSOR_LAYERS = [  # as in compressors/__init__.py; a file may also import f
 # Third-party imports, by the longest matching module name. None: any.
 THIRD_PARTY = {
     "": {"numpy", "mpi4py", "torch", "h5py"},
-    **dict.fromkeys(["__init__", "_compat", "errors", "trace", "config", "start"], set()),
+    **dict.fromkeys(["__init__", "_pickles", "errors", "trace", "config", "start"], set()),
     **dict.fromkeys(["collectives", "runtime.preemption"], set()),
     **dict.fromkeys(["runtime.launch", "cli.launcher"], {"mpi4py"}),
     **dict.fromkeys(["compressors", "gradients"], {"torch"}),
@@ -218,19 +218,6 @@ def test_modules_import_only_from_lower_layers():
 )
 def test_a_wrong_import_is_found(module, source):
     assert wrong_imports(module, ast.parse(source))
-
-
-def test_the_project_itself_uses_no_old_import_path():
-    from mpitrain._compat import resolve
-
-    old = {
-        f"{path.relative_to(ROOT)}: {name}"
-        for path in sources("mpitrain", "jobs")
-        for name in imported(parsed(path))
-        if name.startswith("mpitrain.")
-        and resolve(name.partition(".")[2]) != name.partition(".")[2]
-    }
-    assert not old
 
 
 @pytest.mark.parametrize(

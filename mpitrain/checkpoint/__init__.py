@@ -5,14 +5,12 @@ Read `format.layout` first: the format in prose. `checkpoints` is what a user ho
 h5py is loaded where a file is made or listed.
 """
 
-from mpitrain import _compat
-
 __all__ = ["Checkpoints"]
 
 
 def __getattr__(name):
     if name != "Checkpoints":
-        return _compat.moved_module(__name__, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from mpitrain.checkpoint.checkpoints import Checkpoints
 
     return Checkpoints

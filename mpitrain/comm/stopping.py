@@ -32,7 +32,6 @@ from weakref import WeakKeyDictionary
 import numpy
 
 from mpitrain import config
-from mpitrain._compat import renamed_arguments
 from mpitrain.comm import ranks
 from mpitrain.executors.engine.control import LOOK_EVERY, count_save_requests, taken_save_requests
 from mpitrain.runtime.preemption import outcome, resumes, stop_flag
@@ -44,7 +43,6 @@ SLOW_SECONDS = 10.0
 _monitors: WeakKeyDictionary[Any, StopMonitor] = WeakKeyDictionary()  # of `should_stop`, by group
 
 
-@renamed_arguments(group="comm")
 def should_stop(comm: Any = None) -> bool:
     """Return whether the program should save a checkpoint and exit. Collective.
 

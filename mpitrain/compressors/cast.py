@@ -6,7 +6,6 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain._compat import renamed_members
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
 from mpitrain.compressors.fused import Kernels
@@ -61,7 +60,6 @@ class FP16(Cast):
     _native = "f16"
 
 
-@renamed_members("moves=supports_deltas pays=is_active")
 class Auto(Cast):
     """Sends bfloat16 if the compression tuner measures faster steps with it. It is mutable."""
 

@@ -8,7 +8,6 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain._compat import renamed_members, talk_keywords
 from mpitrain.compressors.exchange import dense, gathered
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Residual, Segments
 from mpitrain.compressors.top_k import Sparsifier, TopK, split_message
@@ -17,7 +16,6 @@ from mpitrain.errors import UsageError
 INITIAL_SHARE = 0.25
 
 
-@renamed_members("moves=supports_deltas once=needs_whole_step notes=state_names")
 @dataclass(frozen=True)
 class DGC(Sparsifier):
     """Add momentum on each rank, then send the largest gradients, with error feedback.
@@ -55,7 +53,6 @@ class DGC(Sparsifier):
     def small(self) -> DGC:
         return replace(self, share=1.0, warmup=0)  # dense, but with the same momentum
 
-    @talk_keywords
     def prepare(self, values: Tensor, segments: Segments, ctx: RankContext) -> None:
         """Clip each gradient and add its momentum, which is stored without the loss scale."""
         for segment in segments:
@@ -72,7 +69,6 @@ class DGC(Sparsifier):
                 grad.add_(momentum.to(grad).flatten(), alpha=self.momentum * ctx.scale)
             segment.notes["momentum"] = grad / ctx.scale
 
-    @talk_keywords
     def talk(
         self, codec: DGC, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:

@@ -18,7 +18,6 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.compressors.int8_blocks import Int8Blocks
 from mpitrain.compressors.protocol import (
@@ -45,8 +44,6 @@ RARE_RESET_STEPS = 100  # resets that are further apart, as a GradScaler's later
 Kind = Any  # names a flat gradient buffer: (dtype, device, compressor or None), or "flags"
 Key = tuple[int, str]  # parameter index, name of the state
 Shard = tuple[Any, tuple[int, ...], int]  # a bucket, the bounds of its shards, this rank's number
-_RELEASED = "drop=discard level=average named=state_dict load=load_state_dict"
-_released_keywords = renamed_arguments(chosen="selected", arena="layout", mean="all_reduce_mean")
 
 
 class GradientLayout(Protocol):
@@ -343,7 +340,6 @@ def has_feedback(kind: Kind) -> bool:
     return kind != "flags" and kind[2] is not None and kind[2].feedback
 
 
-@renamed_members(f"{_RELEASED} again=accumulating turn=steps notes=state")
 class ResidualBuffer:
     """Holds one number per gradient element, initially zero: its residual.
 
@@ -357,7 +353,6 @@ class ResidualBuffer:
     be rolled back becomes zero.
     """
 
-    @_released_keywords
     def __init__(self, selected: Callable[[Kind], bool]) -> None:
         self.steps = 0
         self.in_place = False
@@ -377,7 +372,6 @@ class ResidualBuffer:
         self.shards: dict[tuple[Kind, int], HeldShard] = {}  # by the kind and offset of the bucket
         self._pieces: dict[int, HeldPiece] = {}  # by parameter index, for buckets with shards
 
-    @_released_keywords
     def begin(self, layout: GradientLayout, adds: bool) -> None:
         """Start a pass. `adds` says whether it accumulates onto an earlier pass's gradients."""
         if not self._fits(layout):
@@ -527,7 +521,6 @@ class ResidualBuffer:
             for where in ranges:
                 self._committed[kind][where].mul_(self._decay)
 
-    @_released_keywords
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over the ranks, which preserves the total residual. All ranks must call it."""
         self._apply_decay()
@@ -681,7 +674,6 @@ class ResidualBuffer:
         return views
 
 
-@renamed_members(f"{_RELEASED} of=for_param")
 class CompressorState:
     """Holds named tensors of any shape per parameter, such as PowerSGD's factor."""
 
@@ -723,7 +715,6 @@ class CompressorState:
         for state in states.values():
             self._older |= state
 
-    @_released_keywords
     def average(self, all_reduce_mean: Callable[[Tensor], None]) -> None:
         """Average over the ranks, which must all call it and hold the same keys."""
         self._older |= self._last

@@ -22,7 +22,6 @@ from functools import lru_cache
 import torch
 from torch import Tensor
 
-from mpitrain._compat import talk_keywords
 from mpitrain.compressors.protocol import (
     Codec,
     Compressor,
@@ -48,7 +47,6 @@ ACCUMULATION_DTYPES = {torch.float16: torch.float32, torch.bfloat16: torch.float
 ROW_ALIGNMENT = 16  # bytes; NCCL copies rows that are not aligned to it byte by byte
 
 
-@talk_keywords
 def two_step(
     codec: Compressor, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
 ) -> ExchangeSteps:
@@ -123,7 +121,6 @@ def _round(codec: Codec, values: Tensor, residual: Residual, out: Tensor, gaps: 
     decode_chunks(codec, message, out, (0, out.numel()), gaps)
 
 
-@talk_keywords
 def reduce_scatter(
     codec: Codec,
     values: Tensor,
@@ -151,7 +148,6 @@ def send_to_owners(
     return _unpadded(received.view_as(sent), nbytes)
 
 
-@talk_keywords
 def all_gather(
     codec: Codec,
     values: Tensor,
@@ -197,7 +193,6 @@ def send_from_owners(
     zero_gaps(gaps, residual)
 
 
-@talk_keywords
 def gathered(
     codec: Codec, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
 ) -> ExchangeSteps:
@@ -220,7 +215,6 @@ def gathered(
     values.div_(ctx.size)
 
 
-@talk_keywords
 def dense(values: Tensor, residual: Residual) -> ExchangeSteps:
     """Average `values` without compression."""
     yield Request("all_reduce", values)
@@ -233,7 +227,6 @@ def mean_compressor(compressor: Compressor) -> Compressor:
     return traits_of(compressor).mean_compressor or compressor
 
 
-@talk_keywords
 def break_even_bytes(values: Tensor, segments: Segments, size: int) -> int:
     """Return the message size at which an all-gather sends as much as a dense all-reduce."""
     return 2 * values.element_size() * sum(s.end - s.begin for s in segments) // size

@@ -14,7 +14,6 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from mpitrain._compat import talk_keywords
 from mpitrain.compressors.exchange import aligned, dense
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Residual, Segments
 from mpitrain.compressors.top_k import Sparsifier, select, select_segments, write_residual
@@ -47,7 +46,6 @@ class GTopK(Sparsifier):
         rounds = size.bit_length() - 1
         return rounds + 2 * (size > 1 << rounds)
 
-    @talk_keywords
     def talk(
         self, codec: GTopK, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:

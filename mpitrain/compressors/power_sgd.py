@@ -13,7 +13,6 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain._compat import renamed_members, talk_keywords
 from mpitrain.compressors.exchange import dense, zero_outside
 from mpitrain.compressors.protocol import (
     ExchangeSteps,
@@ -26,7 +25,6 @@ from mpitrain.compressors.protocol import (
 from mpitrain.errors import UsageError
 
 
-@renamed_members("notes=state_names")
 @dataclass(frozen=True)
 class PowerSGD:
     """Send gradient matrices as two low-rank factors, with error feedback.
@@ -53,7 +51,6 @@ class PowerSGD:
             if isinstance(value, bool) or not isinstance(value, int) or value < least:
                 raise UsageError(f"PowerSGD({name}={value!r}): give an integer, at least {least}")
 
-    @talk_keywords
     def talk(
         self,
         codec: PowerSGD,

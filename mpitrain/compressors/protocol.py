@@ -109,19 +109,19 @@ class CompressorLike(Protocol):
 class CompressorTraits(Traits):
     """What a compressor may declare, each as an attribute or a method of that name."""
 
-    supports_deltas = Trait(True, released="moves")  # parameter deltas, not only gradients
+    supports_deltas = Trait(True)  # parameter deltas, not only gradients
     supports_shards = Trait(True)  # under FSDP2, it may treat each shard as a tensor of its own
-    needs_whole_step = Trait(False, released="once")  # its results cannot be accumulated
-    needs_loss_scale = Trait(False, released="absolute")  # even without error feedback
+    needs_whole_step = Trait(False)  # its results cannot be accumulated
+    needs_loss_scale = Trait(False)  # even without error feedback
     bounded_residual = Trait(False)  # the growth of its residual need not be watched
-    is_active = Trait(True, released="pays")  # while False, gradients are sent dense
+    is_active = Trait(True)  # while False, gradients are sent dense
     momentum = Trait(0.0)  # that it applies in the optimizer's place
-    state_names = Trait[Sequence[str]]((), released="notes")  # its keys in `Segment.notes`
+    state_names = Trait[Sequence[str]](())  # its keys in `Segment.notes`
     # The compressor for the averaged values, if it is a different one.
-    mean_compressor = Trait[Compressor | None](None, released="answer")
+    mean_compressor = Trait[Compressor | None](None)
     small = Trait[Compressor | None](None)  # for small tensors, which are otherwise sent dense
     # with_seed(seed) returns a copy with its own random stream.
-    with_seed = Trait[Callable[[int], Any] | None](None, released="drawn")
+    with_seed = Trait[Callable[[int], Any] | None](None)
     # prepare(values, segments, ctx) modifies gradients before the residual is added.
     prepare = Trait[Callable[[Tensor, Segments, RankContext], None] | None](None)
     phases = Trait[Callable[[int], int]](lambda size: 2)  # the most collectives in one exchange

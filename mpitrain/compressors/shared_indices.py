@@ -11,7 +11,6 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from mpitrain._compat import talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Residual, Segments
 from mpitrain.compressors.top_k import Sparsifier, select_segments
@@ -31,7 +30,6 @@ class RandomK(Sparsifier):
 
     share: float = 0.01
 
-    @talk_keywords
     def talk(
         self,
         codec: RandomK,
@@ -61,7 +59,6 @@ class ScaleCom(Sparsifier):
 
     share: float = 0.01
 
-    @talk_keywords
     def talk(
         self,
         codec: ScaleCom,

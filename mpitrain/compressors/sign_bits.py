@@ -18,7 +18,6 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain._compat import talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.cast import BF16
 from mpitrain.compressors.exchange import cached_bounds, send_from_owners, send_to_owners, two_step
@@ -115,7 +114,6 @@ class ScaledSigns(SignBits):
     bounded_residual: ClassVar[bool] = True
     scaled = True
 
-    @talk_keywords
     def talk(
         self, codec: Any, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:

@@ -6,7 +6,6 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain._compat import renamed_members, talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
 from mpitrain.compressors.formats import BLOCK, Rule
@@ -15,7 +14,6 @@ from mpitrain.compressors.quantizers import Blocks, Grid, Int8, pairwise_sum, to
 from mpitrain.compressors.rows import RowCodec
 
 
-@renamed_members("moves=supports_deltas once=needs_whole_step absolute=needs_loss_scale")
 @dataclass(frozen=True)
 class Sign(Blocks):
     """Replace each gradient by the majority vote of its signs: 1, -1, or 0 for a tie.
@@ -36,7 +34,6 @@ class Sign(Blocks):
     node_split: ClassVar[str] = "elements"
     grid = Grid(2, 1, Rule.ONE)
 
-    @talk_keywords
     def talk(
         self, codec: Any, values: Tensor, residual: Residual, segments: Segments, ctx: RankContext
     ) -> ExchangeSteps:

@@ -8,7 +8,6 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from mpitrain._compat import talk_keywords
 from mpitrain.compressors import native
 from mpitrain.compressors.exchange import aligned, break_even_bytes, dense
 from mpitrain.compressors.protocol import ExchangeSteps, RankContext, Request, Residual, Segments
@@ -38,7 +37,6 @@ class Threshold:
         if isinstance(size, bool) or not (isinstance(size, (int, float)) and 0 <= size < torch.inf):
             raise UsageError(f"Threshold(size={size!r}): give a finite number >= 0, such as 0.01")
 
-    @talk_keywords
     def talk(
         self,
         codec: Threshold,

@@ -655,3 +655,6 @@ def _mixed(x):
     x = (x ^ (x >> numpy.uint64(30))) * numpy.uint64(0xBF58476D1CE4E5B9)
     x = (x ^ (x >> numpy.uint64(27))) * numpy.uint64(0x94D049BB133111EB)
     return x ^ (x >> numpy.uint64(31))
+
+
+Pass = EpochIterator  # its name in older pickles

@@ -501,3 +501,6 @@ class FileCache:
 
 
 OPEN_FILES = FileCache()
+
+
+Layout = FileLayout  # its name in older pickles

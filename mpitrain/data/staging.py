@@ -228,3 +228,6 @@ def _check_space(descriptor: int, nbytes: int) -> None:
             if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
                 raise
         os.ftruncate(descriptor, 0)  # waiting processes read the progress from the size
+
+
+Copy = LocalCopy  # its name in older pickles

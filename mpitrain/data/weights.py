@@ -69,3 +69,6 @@ def _validated_copy(weights: Any, length: int) -> NDArray[numpy.float64]:
     if not values.any():
         raise UsageError(f"all {length} weights are 0: give at least one sample a positive weight")
     return values
+
+
+Weights = SampleWeights  # its name in older pickles

@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterable, Sequence
 from numbers import Integral
 from typing import Any
 
-from mpitrain._compat import renamed_members
 from mpitrain.comm import world
 from mpitrain.errors import UsageError
 from mpitrain.horovod.negotiation import Negotiator
@@ -21,7 +20,6 @@ def _is_rank_list(value: Any) -> bool:
     return nonempty and all(isinstance(rank, Integral) for rank in value)
 
 
-@renamed_members("place_of=index_of rounds=negotiator")
 class ProcessSet:
     """A subset of the ranks for collectives. Register it with `init` or `add_process_set`.
 

@@ -11,7 +11,6 @@ from torch.nn.parameter import is_lazy
 from torch.utils.hooks import unserializable_hook
 
 from mpitrain import compressors, trace
-from mpitrain._compat import renamed_members
 from mpitrain.comm import replicas
 from mpitrain.comm.announcing import FirstStep
 from mpitrain.compressors.stats import Meter
@@ -52,7 +51,6 @@ from mpitrain.utils.torch_compat import disable_dynamo, never_compile
 Closure = Callable[[], Any]  # as for a torch optimizer's `step`
 
 
-@renamed_members("compare=compare_with_other_ranks")
 class ModelTensors:
     """The tensors of this rank's replica, a model and its optimizer, at one moment."""
 

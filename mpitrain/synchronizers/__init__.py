@@ -14,9 +14,6 @@ The machinery is in folders:
     decentralized/   the graphs and exchanges of Gossip
 """
 
-from functools import partial
-
-from mpitrain import _compat
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.asp import ASP
@@ -46,8 +43,6 @@ TABLE = {"bsp": None, "server": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "
 __all__ = ["ASP", "BSP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", "Gossip",
            "LeanDiLoCo", "LocalSGD", "MajorityVote", "OneBitAdam", "OneBitDiLoCo", "SparseLoCo",
            "Stale", "made", "traits_of"]
-
-__getattr__ = partial(_compat.moved_module, __name__)
 
 
 def made(option):

@@ -8,7 +8,6 @@ from typing import SupportsFloat
 import torch
 from torch import Tensor
 
-from mpitrain._compat import renamed_members
 from mpitrain.comm.metered import metered
 from mpitrain.gradients.arena import flat_view
 from mpitrain.synchronizers import checks
@@ -25,7 +24,6 @@ from mpitrain.synchronizers.transports.compressed import CompressedTransport
 from mpitrain.utils.optimizer_list import state_holders
 
 
-@renamed_members("keeps=state_kinds")
 @dataclass(frozen=True)
 class DiLoCo:
     """Take many local steps, then an outer SGD step along the mean parameter delta.

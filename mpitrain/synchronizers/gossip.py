@@ -6,7 +6,6 @@ from functools import partial
 from math import inf
 from typing import Any, ClassVar
 
-from mpitrain._compat import renamed_members
 from mpitrain.compressors import list_compressors
 from mpitrain.compressors.protocol import traits_of
 from mpitrain.config import check_choice
@@ -21,7 +20,6 @@ from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 GRAPHS = (*topology.TABLE, "matcha")
 
 
-@renamed_members("keeps=state_kinds")
 @dataclass(frozen=True)
 class Gossip:
     """Average parameters with a few peers through point-to-point messages.

@@ -70,7 +70,7 @@ class SynchronizerTraits(Traits):
     waits_for_all_ranks = Trait(True, derive=lambda traits: not traits.own_pace)
     # The ranks of a node may average exactly before they compress.
     supports_hierarchy = Trait(True, derive=lambda traits: traits.waits_for_all_ranks)
-    same_order = Trait(True, released="waits")  # of collectives on all ranks, as gloo requires
+    same_order = Trait(True)  # of collectives on all ranks, as gloo requires
     # With "nodes" or a SharedRun, backward averages gradients within each node or job.
     # A dataclass may have "auto" in this field, which `resolve_between` replaces.
     between = Trait[str | JobGroup]("ranks")
@@ -82,7 +82,7 @@ class SynchronizerTraits(Traits):
     background_exchange = Trait(False)
     start = Trait(0)  # initial steps that average gradients
     # The kinds of its per-parameter checkpoint state. "moves" are the residuals of the deltas.
-    state_kinds = Trait[Sequence[str]](("moves",), released="keeps")
+    state_kinds = Trait[Sequence[str]](("moves",))
     # A save clears the residuals of the deltas, and leaves state divided as with `keep_divided`.
     lean_state = Trait(False)
     default_compressor = Trait[Compressor | None](None)  # if the program gives none

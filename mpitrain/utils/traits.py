@@ -15,23 +15,20 @@ class Traits:
 
 
 class Trait(Generic[T]):
-    """An attribute that a method may define, under this name or under the `released` one.
+    """An attribute that a method may define.
 
-    If it has neither, the value is derive(traits), or without that function `default`.
+    If it does not, the value is derive(traits), or without that function `default`.
     """
 
-    def __init__(
-        self, default: T, *, released: str = "", derive: Callable[[Any], T] | None = None
-    ) -> None:
-        self._default, self._released, self._derive = default, released, derive
+    def __init__(self, default: T, *, derive: Callable[[Any], T] | None = None) -> None:
+        self._default, self._derive = default, derive
 
     def __set_name__(self, owner: type, name: str) -> None:
-        self._names = (self._released, name) if self._released else (name,)
+        self._name = name
 
     def __get__(self, traits: Traits | None, owner: type) -> T:
         if traits is None:
             return self._default
-        for name in self._names:
-            if (value := getattr(traits.method, name, _MISSING)) is not _MISSING:
-                return value
+        if (value := getattr(traits.method, self._name, _MISSING)) is not _MISSING:
+            return value
         return self._default if self._derive is None else self._derive(traits)

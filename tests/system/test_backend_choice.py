@@ -121,7 +121,7 @@ def test_gloo_does_not_rely_on_a_guessed_address(run):
         [*LAUNCH, "2"],
         HEAD
         + """
-from mpitrain import launch
+from mpitrain.runtime import launch
 del os.environ["MASTER_ADDR"]
 os.environ.update(MPI_LOCALRANKID="0", MPI_LOCALNRANKS="1", OMPI_COMM_WORLD_LOCAL_RANK="0",
                   OMPI_COMM_WORLD_LOCAL_SIZE="1", LSB_HOSTS="localhost", MASTER_PORT="unusable")

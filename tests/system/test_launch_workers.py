@@ -12,7 +12,8 @@ pytestmark = pytest.mark.exits
 # `mpitrain.start` on a node that seems to have Slingshot
 ON_SLINGSHOT = """
 import pathlib, sys
-from mpitrain import rdma, start
+from mpitrain import start
+from mpitrain.utils import rdma
 rdma.SLINGSHOT_DEVICES = pathlib.Path(sys.argv[1])
 start.main(sys.argv[2:])
 """

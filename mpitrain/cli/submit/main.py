@@ -44,7 +44,7 @@ def main(argv):
         raise UsageError(f"--chain={options.chain}: only under Slurm or PBS; the script for "
                          f"{site.scheduler} resubmits itself until the run is done")
     kind = "chain" if options.chain > 1 else options.kind
-    run = restarts.with_flags(run, site, kind, vars(options), released="spares" in table)
+    run = restarts.with_flags(run, site, kind, vars(options) in table)
     script = unused(f"{run.name}-{time.strftime('%Y%m%d-%H%M%S')}",
                     plan.TEMPLATES[site.scheduler][1])
     template, values = plan.values(run, site, options.site, options.nodes, options.time, kind,

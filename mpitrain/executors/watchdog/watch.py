@@ -33,7 +33,6 @@ from mpitrain.executors.watchdog.status import Page, fate, page_path, process_sp
 from mpitrain.utils import gpu_threads, run_clock
 
 PERIOD = 1.0         # seconds between two looks
-STUCK_AFTER = 4.0    # unused; a released name
 EXCUSED = 3600.0     # seconds for which an announcement counts
 PATIENCE = 4.0 * TAKEOVER  # seconds that a report may take, if a leader and a node must be replaced
 REPORT_VALID = 4 * MAX_BACKOFF  # seconds: copy, analysis and reading each back off

@@ -19,12 +19,10 @@ from weakref import WeakKeyDictionary, WeakMethod
 import torch
 
 from mpitrain import compressors
-from mpitrain._compat import renamed_members
 from mpitrain.comm import threaded
 from mpitrain.comm.metered import MeteredComm, metered, metered_channel, reduces_by_node
 from mpitrain.compressors import Compressor, ResidualBuffer
 from mpitrain.compressors.cast import Auto
-from mpitrain.compressors.compat import context_type
 from mpitrain.compressors.hierarchical import (
     Hierarchy,
     cross_comm,
@@ -33,6 +31,7 @@ from mpitrain.compressors.hierarchical import (
     shard_count,
 )
 from mpitrain.compressors.pipeline import Pipeline
+from mpitrain.compressors.protocol import RankContext
 from mpitrain.compressors.selection import dominant_compressor, max_phases
 from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import UsageError
@@ -70,7 +69,6 @@ from mpitrain.utils.torch_compat import never_compile
 _node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
 
 
-@renamed_members("step=commit_and_synchronize")
 class Strategy:
     """What the ranks send and when. The constructor is collective.
 
@@ -380,7 +378,7 @@ class Strategy:
     ) -> CompressedTransport:
         comm = self._comm
         fixed_order = getattr(comm, "reproducible", False)
-        context = context_type(self.codecs.values())(comm.rank, comm.size, reproducible=fixed_order)
+        context = RankContext(comm.rank, comm.size, reproducible=fixed_order)
         codec = dominant_compressor(self.codecs, self._params)
         transport = CompressedTransport(
             self._dense, self._pipeline, context, codec, self._meter, scale, hierarchy, residuals

@@ -15,7 +15,6 @@ from typing import Any, SupportsFloat, cast
 
 import torch
 
-from mpitrain._compat import renamed_arguments, renamed_members
 from mpitrain.comm.replicas import average_tensors, compare
 from mpitrain.compressors.error_feedback import ResidualBuffer
 from mpitrain.synchronizers.divided.division import NodeDivision
@@ -100,7 +99,6 @@ def period_from_timing(exchange: float, step: float, waiting: float) -> int:
     return max(1, ceil(exchange / max(step, 1e-9) * (1 - waiting) / waiting - 1e-9))
 
 
-@renamed_members("levels=synchronizes keeps=needs_own_delta land=apply")
 class OuterUpdate:
     """Averages the deltas of any fragment and applies the mean, which is in `replica.flats`.
 
@@ -216,7 +214,6 @@ class Averaging(LocalMethod):
     writes_weights = True
     drift = property(lambda self: max((float(x.drift) for x in self._fragments), default=0.0))
 
-    @renamed_arguments(pace="period", rule="outer")
     def __init__(
         self,
         tools: Tools,

@@ -16,7 +16,6 @@ from zlib import crc32
 
 import torch
 
-from mpitrain._compat import renamed_members
 from mpitrain.comm.replicas import compare
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
@@ -32,10 +31,6 @@ PART_BYTES = 25 << 20  # the most that is sent at once
 Flats = dict[Any, torch.Tensor]  # laid out like `Arena.flats`
 
 
-@renamed_members(
-    "settle=apply_delta advance=advance_anchors shift=add_to_params hold=set_anchors "
-    "back=reset_to_anchors read=read_params write=write_params measure=compute_delta"
-)
 class Replica:
     """The `params` whose indices are in `order`, their anchors, and the work buffer `flats`."""
 

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 import torch
 
-from mpitrain._compat import renamed_members
 from mpitrain.compressors import (
     Compressor,
     ExchangeSteps,
@@ -60,7 +59,6 @@ class BucketState(NamedTuple):
     unsent: Sequence[tuple[slice, torch.Tensor]] = ()  # see `ResidualBuffer.unsent`
 
 
-@renamed_members("kept=residuals turn=next_phase level=clear_rounding_errors")
 class CompressedTransport:
     """A `Transport` that uses the compressor of each bucket.
 

@@ -106,7 +106,7 @@ def test_it_keeps_the_step_that_an_earlier_start_has_saved(tmp_path):
 
 def test_a_wrong_group_is_named():
     with pytest.raises(mt.errors.UsageError, match="comm='world': give a torch process group"):
-        mt.should_stop(group="world")
+        mt.should_stop("world")
 
 
 WARNED = "mt.should_stop(); signal.raise_signal(signal.SIGUSR1); mt.should_stop()"

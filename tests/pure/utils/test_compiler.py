@@ -7,9 +7,7 @@ import pytest
 
 PROGRAM = """
 import torch, mpitrain
-from mpitrain.utils.compiler import leave_asleep, when_awake
 mpitrain.init()
-leave_asleep()
 from torch._dynamo import graph_break
 
 def function(x):
@@ -17,9 +15,6 @@ def function(x):
     graph_break()
     return x * 2
 
-modules = []
-when_awake(modules.append)
-assert modules == [torch._dynamo]
 graphs = []
 torch.compile(function, backend=lambda graph, _: graphs.append(graph) or graph)(torch.ones(2))
 assert len(graphs) == 2
