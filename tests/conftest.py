@@ -160,7 +160,7 @@ def prove_once(request, proofs):
 
     Not where the trial is what is tested.
     """
-    checked = sys.modules.get("mpitrain.optim.updates.checked")
+    checked = sys.modules.get("mpitrain.optim.deferred.checked")
     if checked is None or "test_shardability" in request.node.nodeid:
         yield
         return

@@ -20,6 +20,7 @@ LAYERS = [
     {"runtime", "executors", "compressors"},
     {"comm"},
     {"gradients", "batch_norm", "data"},
+    {"transports"},
     {"synchronizers"},
     {"optim", "checkpoint", "backend"},
     {"horovod", "lightning", "pytorch_lightning", "shared_run", "start", "transformers"},
@@ -194,7 +195,7 @@ def test_every_part_has_a_layer():
 
 def test_the_top_level_stays_small():
     assert len(list((ROOT / "mpitrain").glob("*.py"))) <= 11
-    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 18
+    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 19
 
 
 def test_modules_import_only_from_lower_layers():

@@ -22,7 +22,7 @@ The files form layers. None imports from a layer above its own, and there is no 
                   fused             checks and launches these, and imports them on first use
                   sweeps            elementwise passes as one kernel of either kind
                   int8_blocks       state in 8 bits, which the sweeps read and write
-    definitions   protocol, compat  the interface of a compressor
+    definitions   protocol          the interface of a compressor
                   formats           the constants that codecs and kernels share
                   stats             counts the bytes sent
 """

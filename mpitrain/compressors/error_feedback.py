@@ -1,7 +1,7 @@
 """Applies error feedback, and stores its residuals and other compressor state between steps.
 
 Error feedback adds what a compressor did not send (the residual) to the next step's gradients.
-`CompressedTransport._reduce` in `synchronizers.transports.compressed` applies it to each bucket.
+`CompressedTransport._reduce` in `transports.compressed` applies it to each bucket.
 
 A backward pass encodes its gradients before it is known whether the step will happen: GradScaler
 may skip it, or the program may clear the gradients. Writes are therefore pending until `commit`.

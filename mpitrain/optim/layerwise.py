@@ -1,7 +1,7 @@
 """What LARS and LAMB share: options, the walk over the parameters, and the trust ratio.
 
 No operator here combines the data of two parameters, as `torch.stack` of their norms would. That
-lets `updates/shardability` prove that the update can be split between tensors.
+lets `deferred.shardability` prove that the update can be split between tensors.
 """
 
 import math

@@ -9,7 +9,6 @@ The machinery is in folders:
     local_steps/     the machinery of rounds; begin at `averaging`
     divided/         divides their state among the ranks of a node
     inner/           keeps the wrapped optimizer, schedulers and GradScaler right meanwhile
-    transports/      averages buckets, dense or compressed
     asynchronous/    the machinery of ASP, Backup, Stale, SSP and LASG
     decentralized/   the graphs and exchanges of Gossip
 """
@@ -32,7 +31,6 @@ from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.sparse_loco import SparseLoCo
 from mpitrain.synchronizers.ssp import SSP
 from mpitrain.synchronizers.stale import Stale
-from mpitrain.synchronizers.transports.bsp import BSP
 
 # "server": each rank adds up a part of the gradients and hands it out, as all-reduces do for bsp
 TABLE = {"bsp": None, "server": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "cocod": CoCoD,
@@ -40,7 +38,7 @@ TABLE = {"bsp": None, "server": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "
          "lasg": LASG, "sparse_loco": SparseLoCo, "one_bit_diloco": OneBitDiLoCo,
          "majority_vote": MajorityVote, "one_bit_adam": OneBitAdam, "lean_diloco": LeanDiLoCo}
 
-__all__ = ["ASP", "BSP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", "Gossip",
+__all__ = ["ASP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", "Gossip",
            "LeanDiLoCo", "LocalSGD", "MajorityVote", "OneBitAdam", "OneBitDiLoCo", "SparseLoCo",
            "Stale", "made", "traits_of"]
 

@@ -20,7 +20,7 @@ from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentu
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
 from mpitrain.synchronizers.local_steps.shards import Shards
 from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils.optimizer_list import state_holders
 
 

@@ -45,7 +45,7 @@ from mpitrain.synchronizers.local_steps.replica import Flats, wait
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
 from mpitrain.synchronizers.stale import DelayedGradients
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils.flatten import norm
 
 HISTORY = 10  # steps whose mean gradients set the limit of rule="same_batch"

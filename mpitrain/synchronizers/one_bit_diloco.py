@@ -20,7 +20,7 @@ from mpitrain.synchronizers.local_steps.averaging import Averaging, Period
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 
 OUTER = DiLoCo(lr=1, momentum=OUTER_MOMENTUM)
 RESIDUAL_DECAY = 0.85  # per round; an outlier in a block would otherwise arrive many rounds late

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from mpitrain.synchronizers.asynchronous.background import BackgroundThread
     from mpitrain.synchronizers.divided.division import NodeDivision
     from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
-    from mpitrain.synchronizers.transports.compressed import CompressedTransport
+    from mpitrain.transports.compressed import CompressedTransport
     from mpitrain.utils.protocols import Channel, Comm
 
 

@@ -13,7 +13,7 @@ from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.replica import Replica
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from mpitrain.cli.common.statistics import median
 from mpitrain.cli.perfmodel import clock
 from mpitrain.cli.perfmodel.profiles import Layer, Profile
 from mpitrain.gradients.bucket_assignment.prices import longest, measured
-from mpitrain.synchronizers.transports.bsp import BSP
+from mpitrain.transports.bsp import BSP
 
 TIMES = 5          # that each is timed
 BESIDE = 4 << 20   # bytes of an all-reduce beside computation

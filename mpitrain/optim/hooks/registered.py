@@ -44,7 +44,7 @@ from mpitrain.runtime.preemption.signals import is_stopping
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils import registered_methods, torch_compat
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled

@@ -40,8 +40,8 @@ from mpitrain.synchronizers.local_steps import outer_momentum
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import NamedState, Rounds
-from mpitrain.synchronizers.transports.bsp import BSP
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.bsp import BSP
+from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import state_holders

@@ -56,8 +56,8 @@ from mpitrain.synchronizers.local_steps.local_base import LocalRounds, UnsyncedW
 from mpitrain.synchronizers.local_steps.replica import check_averageable
 from mpitrain.synchronizers.protocol import resolve_between, traits_of
 from mpitrain.synchronizers.rounds import EveryStep, JobGroup, NodeGroups, Rounds, Tools
-from mpitrain.synchronizers.transports.bsp import BSP
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.bsp import BSP
+from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import sharding_ids
 from mpitrain.utils.flatten import FUSED_BYTES

@@ -1,16 +1,16 @@
-"""Updates: what `step()` does with the mean gradients. One file each; a row says which schedule.
+"""Updates: what `step()` does with the mean gradients.
 
     Whole      every rank updates everything, at step()                      at_end, wait_free
     Sharded    every rank updates its part; parameters are gathered meanwhile             dear
     Deferred   every rank updates everything, bucket by bucket as the means arrive    priority
 
-The last two only for optimizers that have shown that it leaves what plain torch does: `checked`.
+The last two are in `optim.deferred`.
 """
 
 from mpitrain.gradients.schedule import priority_order
-from mpitrain.optim.updates.checked import CheckedUpdate
-from mpitrain.optim.updates.deferred import Deferred
-from mpitrain.optim.updates.sharded import Sharded
+from mpitrain.optim.deferred.checked import CheckedUpdate
+from mpitrain.optim.deferred.replicated import Deferred
+from mpitrain.optim.deferred.sharded import Sharded
 from mpitrain.optim.updates.whole import Whole
 from mpitrain.utils.private_names import require
 from mpitrain.utils.torch_compat import DEFERRED

@@ -28,7 +28,7 @@ from mpitrain.synchronizers.local_steps.replica import (
 )
 from mpitrain.synchronizers.protocol import CompressorOption
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils.protocols import Channel, Work
 from mpitrain.utils.torch_compat import gradient_dtype
 

@@ -26,7 +26,7 @@ from mpitrain.synchronizers.local_steps.local_base import LocalMethod
 from mpitrain.synchronizers.local_steps.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica, clone, trainable, wait
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.synchronizers.transports.compressed import bucket_compressor, tensor_bounds
+from mpitrain.transports.compressed import bucket_compressor, tensor_bounds
 from mpitrain.utils.protocols import Work
 
 ROUND_EXCHANGES = 16  # between two control all-reduces, for which all ranks wait

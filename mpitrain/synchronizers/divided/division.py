@@ -15,7 +15,7 @@ from mpitrain.compressors import Compressor, ResidualBuffer, traits_of
 from mpitrain.compressors.hierarchical import Hierarchy, node_split
 from mpitrain.compressors.stats import Meter
 from mpitrain.synchronizers.divided.layout import Cut, ShardLayout
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils import flatten
 from mpitrain.utils.digests import digest
 from mpitrain.utils.protocols import Comm, wait_for_transfer

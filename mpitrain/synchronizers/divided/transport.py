@@ -16,7 +16,7 @@ from mpitrain.synchronizers.divided.layout import ShardArena
 from mpitrain.synchronizers.divided.state import DividedResiduals
 from mpitrain.synchronizers.local_steps.replica import multiply
 from mpitrain.synchronizers.rounds import NamedState
-from mpitrain.synchronizers.transports.compressed import CompressedTransport, bucket_compressor
+from mpitrain.transports.compressed import CompressedTransport, bucket_compressor
 from mpitrain.utils.protocols import Comm, Work, wait_for_transfer
 
 

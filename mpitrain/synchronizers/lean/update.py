@@ -18,7 +18,7 @@ from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.replica import Replica, launch
 from mpitrain.synchronizers.one_bit_diloco import OneBitUpdate
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.synchronizers.transports.compressed import CompressedTransport, bucket_compressor
+from mpitrain.transports.compressed import CompressedTransport, bucket_compressor
 
 DELTA_WEIGHT, VELOCITY_WEIGHT = 1.5, 0.7
 LOOKAHEAD = VELOCITY_WEIGHT / DELTA_WEIGHT

@@ -38,7 +38,7 @@ from mpitrain.synchronizers.local_steps.replica import (
     wait,
 )
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.user_code import warn
 

@@ -22,7 +22,7 @@ from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Part, nbytes_of
 from mpitrain.synchronizers.local_steps.kernels import OuterStep, step_and_write_back, swap_delta
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils.dtensors import by_sharding, shard_of
 from mpitrain.utils.protocols import Comm, wait_for_transfer
 from mpitrain.utils.subclasses import address_of, has_only_codes

@@ -33,7 +33,7 @@ from mpitrain.compressors.hierarchical import Hierarchy
 from mpitrain.compressors.pipeline import run_whole
 from mpitrain.compressors.stats import Meter
 from mpitrain.gradients.arena import Arena
-from mpitrain.synchronizers.transports.compressed import CompressedTransport
+from mpitrain.transports.compressed import CompressedTransport
 from tests.pure.compressors.test_compressors import meaned, normal
 from tests.pure.synchronizers import test_kernels as rounds
 from tests.pure.synchronizers import test_lean_state as lean

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from mpitrain.gradients.awaited import Waiter, Watch
+from mpitrain.optim.deferred.awaited import Waiter, Watch
 from mpitrain.utils.gpu_streams import SharedStreams
 
 

@@ -16,7 +16,7 @@ from mpitrain.executors.engine.caller import Caller
 from mpitrain.executors.engine.control import Control
 from mpitrain.executors.engine.engine import Engine
 from mpitrain.executors.engine.lane import Lane
-from mpitrain.optim.updates import shards
+from mpitrain.optim.deferred import shards
 
 
 class Layers(torch.nn.Module):

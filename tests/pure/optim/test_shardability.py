@@ -16,7 +16,7 @@ from optimizer_kinds import (
     Plain,
 )
 
-from mpitrain.optim.updates.shardability import (
+from mpitrain.optim.deferred.shardability import (
     Example,
     NotShardable,
     make_example,
@@ -242,7 +242,7 @@ def test_a_norm_that_is_switched_on_later_is_found_in_huge_matrices(monkeypatch)
         opt.param_groups[0]["adapt"] = step >= 2
         usual(model, opt, step, x)
 
-    monkeypatch.setattr("mpitrain.optim.updates.lasting.MAX_NUMEL", 100)
+    monkeypatch.setattr("mpitrain.optim.deferred.lasting.MAX_NUMEL", 100)
     with pytest.warns(UserWarning, match="NormOnRequest .* from step 3 on"):
         check("dear", one_step, make=NormOnRequest, build=Shapes, bucket_bytes=1 << 20)
 

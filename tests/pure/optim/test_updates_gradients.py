@@ -9,8 +9,8 @@ from deferred import BATCH, MODES, SIZE, STEPS, batch, check, trained
 from mpitrain.errors import UsageError
 from mpitrain.executors.runners.spans import span_of
 from mpitrain.gradients.pending import Pending
+from mpitrain.optim.deferred.keepers import Arriving
 from mpitrain.optim.optimizer import DistributedOptimizer
-from mpitrain.optim.updates.keepers import Arriving
 
 pytestmark = pytest.mark.long
 

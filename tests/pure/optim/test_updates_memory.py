@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from mpitrain.comm.threaded import run
-from mpitrain.optim.updates import shards
+from mpitrain.optim.deferred import shards
 
 SUPPORT = Path(__file__).parents[2] / "support"
 LOOP = """

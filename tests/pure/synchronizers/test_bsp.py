@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpitrain.synchronizers.transports.bsp import BSP
+from mpitrain.transports.bsp import BSP
 
 
 class Noted:

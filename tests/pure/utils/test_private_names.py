@@ -201,7 +201,7 @@ def test_every_private_name_is_declared_and_used_in_its_librarys_module():
         else:
             outside[str(path.relative_to(PACKAGE))] = (used & declared) - ours
     assert {path: names for path, names in outside.items() if names} == {
-        "gradients/pending.py": {"_amp_foreach_non_finite_check_and_unscale_"},  # may be unknown
+        "optim/deferred/stand_ins.py": {"_amp_foreach_non_finite_check_and_unscale_"},  # optional
         "backend/c10d.py": {"_rendezvous_handlers"},  # while torch is being imported
         "backend/registration.py": {"_new_process_group_helper", "_register_builtin_comm_hook"},
         "backend/process_group.py": {  # overridden

@@ -5,12 +5,12 @@ Abstract: either says how its parts are cut, how an update begins, and how its e
 
 from abc import ABC, abstractmethod
 
-from mpitrain.gradients.awaited import Watch
+from mpitrain.optim.deferred.awaited import Watch
+from mpitrain.optim.deferred.shardability import MAX_NUMEL, choose_params, make_example
+from mpitrain.optim.deferred.touched import Touched
+from mpitrain.optim.deferred.twin import hooked
 from mpitrain.optim.updates import heap
 from mpitrain.optim.updates.clipping import clip
-from mpitrain.optim.updates.shardability import MAX_NUMEL, choose_params, make_example
-from mpitrain.optim.updates.touched import Touched
-from mpitrain.optim.updates.twin import hooked
 
 
 class Lasting(ABC):

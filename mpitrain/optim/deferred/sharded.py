@@ -21,10 +21,10 @@ import torch
 
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena
-from mpitrain.gradients.awaited import Waiter
-from mpitrain.optim.updates import shards, twin
-from mpitrain.optim.updates.keepers import Pieces, gradient_of
-from mpitrain.optim.updates.lasting import Lasting
+from mpitrain.optim.deferred import shards, twin
+from mpitrain.optim.deferred.awaited import Waiter
+from mpitrain.optim.deferred.keepers import Pieces, gradient_of
+from mpitrain.optim.deferred.lasting import Lasting
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.torch_compat import storage_id, storage_use_count
 

@@ -10,15 +10,15 @@ from typing import Any
 from torch import Tensor
 
 from mpitrain.errors import UsageError
-from mpitrain.optim.updates import shardability
-from mpitrain.optim.updates.lasting import Lasting
-from mpitrain.optim.updates.shardability import (
+from mpitrain.optim.deferred import shardability
+from mpitrain.optim.deferred.lasting import Lasting
+from mpitrain.optim.deferred.shardability import (
     NotShardable,
     UpdateTraits,
     run_trial,
     static_objection,
 )
-from mpitrain.optim.updates.twin import options_of
+from mpitrain.optim.deferred.twin import options_of
 from mpitrain.optim.updates.whole import Whole
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.user_code import warn

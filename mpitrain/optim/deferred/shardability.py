@@ -26,7 +26,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from mpitrain.gradients.arena import flat_view
-from mpitrain.optim.updates.twin import Options, clone, copy_attributes, fresh, options_of, step
+from mpitrain.optim.deferred.twin import Options, clone, copy_attributes, fresh, options_of, step
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.subclasses import is_wrapper
 from mpitrain.utils.torch_compat import (

@@ -13,7 +13,8 @@ import torch
 
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import flat_view
-from mpitrain.gradients.pending import Pending, StandIns, in_backward
+from mpitrain.gradients.pending import Pending, in_backward
+from mpitrain.optim.deferred.stand_ins import StandIns
 from mpitrain.optim.updates.clipping import clip, scale, values
 from mpitrain.utils.torch_compat import tree_map, unscale
 

@@ -42,7 +42,7 @@ from mpitrain.compressors.rows import longest_chunk
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Part, Slot
-from mpitrain.synchronizers.transports.bsp import BSP
+from mpitrain.transports.bsp import BSP
 from mpitrain.utils.protocols import NcclChannel, Work, wait_for_transfer
 
 PROBE_STEP = 1 << 30  # the step number of a timing probe: after every warm-up

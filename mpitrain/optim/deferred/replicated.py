@@ -14,12 +14,13 @@ from collections import defaultdict
 
 import torch
 
-from mpitrain.gradients.awaited import Waiter
 from mpitrain.gradients.pending import Pending
-from mpitrain.optim.updates import heap, shards, twin
-from mpitrain.optim.updates.keepers import Arriving, Pieces, given
-from mpitrain.optim.updates.lasting import Lasting
-from mpitrain.optim.updates.state import State
+from mpitrain.optim.deferred import shards, twin
+from mpitrain.optim.deferred.awaited import Waiter
+from mpitrain.optim.deferred.keepers import Arriving, Pieces, given
+from mpitrain.optim.deferred.lasting import Lasting
+from mpitrain.optim.deferred.state import State
+from mpitrain.optim.updates import heap
 
 
 class _Batch:
