@@ -11,9 +11,9 @@ from mpitrain.compressors.sign_bits import Votes
 
 
 def first_message(codec, step):
-    values = torch.randn(2048, generator=torch.Generator().manual_seed(0))
+    values = torch.randn(3072, generator=torch.Generator().manual_seed(0))
     values[::2] = 0  # ties, for the votes
-    exchange = codec.talk(codec, values, None, [Segment(0, 2048)], RankContext(0, 3, step))
+    exchange = codec.talk(codec, values, None, [Segment(0, 3072)], RankContext(0, 3, step))
     return next(exchange).message.clone()
 
 
