@@ -11,7 +11,7 @@ that of `GradState`, what came too late that of `LateGrads`, and which ranks tra
 `JoinState`. The flags behind the last bucket tell all ranks of the last two. The first pass learns
 the order in which gradients become ready; it runs at the end.
 
-It is not concerned with what becomes of a bucket, see `synchronizers`, or with the update.
+It is not concerned with what becomes of a bucket, see `transports`, or with the update.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ from mpitrain.utils.torch_compat import never_compile
 class Gradients:
     """The gradients of `params`, made equal on all ranks at the end of every backward.
 
-    synchronizer: start(part) -> Work. schedule: a class of `schedule.TABLE`. lane: for the layout.
+    transport: start(part) -> Work. schedule: a class of `schedule.TABLE`. lane: for the layout.
     limit: bytes of a bucket. reorder: None, or a function as `schedule.priority_order`, which
     rank 0 asks after the first pass. layout: how the arena is cut beyond that, for `Arena`.
     on_begin: called when a pass begins. buffers: start(), finish() go around the wait at its end.
@@ -37,12 +37,12 @@ class Gradients:
     trim: returns freed memory to the system, while the first gradients move into the arena.
     """
 
-    def __init__(self, params, names, lane, synchronizer, schedule, limit, *, on_begin, buffers,
+    def __init__(self, params, names, lane, transport, schedule, limit, *, on_begin, buffers,
                  reorder=None, sparse=(), rows=None, place=(0, 1), trim=lambda: None, **layout):
         self.params = params
         self.names = names
         self.lane = lane
-        self.synchronizer = synchronizer
+        self.transport = transport
         self.limit = limit
         self.layout = layout
         self.places = state.BufferLayout(params, lane, schedule, limit, reorder, sparse, place[1],
@@ -99,7 +99,7 @@ class Gradients:
             self.keeper.begin()
         self.renew(idle=True)
         if self.arena is not None:
-            self.synchronizer.begin(self.arena, self.standing.shared)
+            self.transport.begin(self.arena, self.standing.shared)
         self.attendance.announce("begin")
         self._on_begin()
 
@@ -184,7 +184,7 @@ class Gradients:
         self.open, first = False, self.arena is None
         if first:
             self.places.build()
-            self.synchronizer.begin(self.arena, False)
+            self.transport.begin(self.arena, False)
         for bucket in self.arena.buckets:  # all before any part leaves: the flags tell of all
             if not bucket.started:
                 self._close(bucket)
@@ -215,7 +215,7 @@ class Gradients:
             if not part.bucket.started:
                 self._close(part.bucket)
             held = keeper is not None and part.bucket.slots
-            part.work = keeper.send(part) if held else self.synchronizer.start(part)
+            part.work = keeper.send(part) if held else self.transport.start(part)
 
     def _close(self, bucket):
         """Take what there is: from here on gradients of this bucket are late."""
@@ -255,7 +255,7 @@ class Gradients:
         unfrozen = self.late.reduce_sparse(used) if None in self.slots else []
         if late or unfrozen:
             self._await()
-            self.late.reduce([*late, *unfrozen], self.standing.put, self.synchronizer.start)
+            self.late.reduce([*late, *unfrozen], self.standing.put, self.transport.start)
         factor = self.attendance.factor()
         if factor != 1:
             self._scale(factor)

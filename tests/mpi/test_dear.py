@@ -102,8 +102,8 @@ def test_5_accumulation_reduces_each_bucket_once_a_step(comm):
 
     model, oracle = Net(), Net()
     opt = wrap(comm, model)
-    sent, scatter = [], opt.gradients.synchronizer.scatter
-    opt.gradients.synchronizer.scatter = lambda p: sent.append(p.index) or scatter(p)
+    sent, scatter = [], opt.gradients.transport.scatter
+    opt.gradients.transport.scatter = lambda p: sent.append(p.index) or scatter(p)
     train(
         model,
         opt,

@@ -103,7 +103,7 @@ def own(comm, way, free):
     with its own gradients, beside steps of `free`, which exchanges nothing.
     """
     gradients = way.optimizer.gradients
-    gradients.synchronizer = Nothing(gradients.lane)
+    gradients.transport = Nothing(gradients.lane)
     taken = torch.zeros(TIMES + 2, 2, dtype=torch.float64)
     for turn in range(len(taken)):
         for place, one in enumerate((way, free)):

@@ -74,7 +74,7 @@ def wrapped(way, schedule, comm, bucket_bytes):
     way.optimizer = mpitrain.DistributedOptimizer(way.optimizer, way.model, comm, buffers="local",
                                                   schedule=schedule, bucket_bytes=bucket_bytes)
     way.schedule = schedule
-    way.optimizer.gradients.synchronizer = Nothing(way.optimizer.gradients.lane)
+    way.optimizer.gradients.transport = Nothing(way.optimizer.gradients.lane)
     return way
 
 

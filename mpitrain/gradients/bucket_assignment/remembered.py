@@ -31,7 +31,7 @@ def plan(gradients, asked, settled, schedule, comm):
     that has made no step are not known yet.
     """
     arena, buckets = gradients.arena, []
-    algorithm = gradients.synchronizer.algorithm
+    algorithm = gradients.transport.algorithm
     halves = ("reduce_scatter", "all_gather") if schedule == "dear" else ("all_reduce",)
     for group in arena.groups if arena else ():
         nbytes = sum(arena.sizes[place] for place in group)
@@ -51,7 +51,7 @@ def fitting(plan, gradients, asked, comm):
     Whether it is for these gradients in their order shows in the first pass, see `agreed`.
     """
     try:
-        wanted = {"algorithm": gradients.synchronizer.algorithm, "asked": asked, "settled": True,
+        wanted = {"algorithm": gradients.transport.algorithm, "asked": asked, "settled": True,
                   "ranks": comm.size, "nodes": comm.node_count}
         if any(plan[key] != value for key, value in wanted.items()):
             return None

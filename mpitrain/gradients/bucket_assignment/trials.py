@@ -191,12 +191,12 @@ class Trials:
             self.over = True
             return
         self._quiet()
-        lane, synchronizer = gradients.lane, gradients.synchronizer
+        lane, transport = gradients.lane, gradients.transport
 
         def agree(values):
             lane.all_reduce(values, op="max", what="prices").wait()
-        starts = ((synchronizer.scatter, synchronizer.gather) if self._first == "dear"
-                  else (synchronizer.start,))
+        starts = ((transport.scatter, transport.gather) if self._first == "dear"
+                  else (transport.start,))
         most = prices.longest(sum(arena.sizes), self._nodes)
         curves = [prices.measured(start, agree, most, device=arena.kinds[0][1])
                   for start in starts]

@@ -48,7 +48,7 @@ class Pieces:
 
     def send(self, part):
         """Submit the reduce-scatter of `part`; return its Work."""
-        return self._gradients.synchronizer.scatter(part)
+        return self._gradients.transport.scatter(part)
 
     def stand_in(self, slot):
         """Return what p.grad is while the ranks hold a piece of the mean each."""
@@ -62,7 +62,7 @@ class Pieces:
 
     def complete(self):
         """Gather the means: p.grad can be read on every rank. Collective."""
-        arena, gather = self._gradients.arena, self._gradients.synchronizer.gather
+        arena, gather = self._gradients.arena, self._gradients.transport.gather
         for work in [gather(part) for part in arena.parts if part.bucket.slots]:
             work.wait()
         for slot in arena.slots:
@@ -149,7 +149,7 @@ class Arriving:
 
     def send(self, part):
         """Submit the all-reduce of `part`; return its Work."""
-        return self._gradients.synchronizer.start(part)
+        return self._gradients.transport.start(part)
 
     def stand_in(self, slot):
         """Return what p.grad is until the mean is there."""

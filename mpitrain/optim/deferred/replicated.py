@@ -90,7 +90,7 @@ class Deferred(Lasting):
     def _gather(self, batch):
         """Submit the gathering of the means; until they are there p.grad only stands for them."""
         for part in batch.bucket.parts:
-            part.work = self.gradients.synchronizer.gather(part)
+            part.work = self.gradients.transport.gather(part)
         for slot, own in batch.used.items():
             if own is None:
                 slot.param.grad = self.gradients.keeper.stand_in(slot)

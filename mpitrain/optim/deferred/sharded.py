@@ -68,7 +68,7 @@ class Sharded(Lasting):
     def _update(self):
         """Update this rank's pieces and submit the gathering of all."""
         self._take_in()
-        self.gradients.synchronizer.hold(self._values.parts)
+        self.gradients.transport.hold(self._values.parts)
         for piece in self._pieces:
             piece.tensor.grad = gradient_of(piece.slot) if piece.slot else piece.tensor.grad
         result = self._step()
@@ -76,7 +76,7 @@ class Sharded(Lasting):
         for bucket, waiter in zip(reversed(self._values.buckets), reversed(self._waiters),
                                   strict=True):
             for part in bucket.parts:
-                part.work = self.gradients.synchronizer.gather(part)
+                part.work = self.gradients.transport.gather(part)
             waiter.send()
         return result
 

@@ -14,7 +14,7 @@ def first_message(codec, step):
     values = torch.randn(3072, generator=torch.Generator().manual_seed(0))
     values[::2] = 0  # ties, for the votes
     exchange = codec.talk(codec, values, None, [Segment(0, 3072)], RankContext(0, 3, step))
-    return next(exchange).message.clone()
+    return next(exchange).message[:, :128].clone()  # the padding at its end is undefined
 
 
 @pytest.mark.parametrize(
