@@ -5,7 +5,6 @@ Trainer itself writes our state into every checkpoint, under the key "mpitrain":
 
     start       counts the starts in this directory; unlike file times, it survives a copy
     experiment  see `checkpoint.experiment`
-    weights     unused; older releases need the key
     length      `max_steps` and `num_train_epochs`
     callbacks   those that may have stopped the run early
     ended       whether the run has ended here

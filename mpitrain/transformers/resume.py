@@ -293,7 +293,6 @@ def _new_record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
     stoppers = _possible_stoppers(trainer)
     return {
         "experiment": experiment.record,
-        "weights": None,
         "length": [args.max_steps, 0] if args.max_steps > 0 else [0, args.num_train_epochs],
         "callbacks": settings.plain(stoppers),
         "ended": False,

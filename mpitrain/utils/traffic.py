@@ -18,7 +18,6 @@ class _Items(NamedTuple):
     encoding: float
     residual: float
     drift: float
-    gain: float
     late: int = 0
     within_node: int = 0
     skipped: int = 0
@@ -29,7 +28,7 @@ class Traffic(_Items):
     """Communication statistics of one rank since the optimizer was created.
 
     On p ranks, an all-reduce of b bytes counts as 2 (p-1)/p b, and a message to all as (p-1) b.
-    It is a named tuple of the first ten attributes; the others are available only by name.
+    It is a named tuple of the first nine attributes; the others are available only by name.
 
     Not counted are control messages of under 1 kB per step, the exact averaging of gradients within
     a node under `between="nodes"`, files and snapshots, and what torch sends itself, such as DDP's
@@ -43,8 +42,6 @@ class Traffic(_Items):
         drift: Distance of this rank's last parameter delta from the average delta, relative to the
             average's norm. Large models are sampled, and with `between="nodes"` only this rank's
             share. With gossip, the distance to the peer's model relative to its norm.
-        gain: Speedup of a compressed exchange over a dense one in a stored run. Otherwise 0, for
-            unknown; `mpitrain advise` estimates it.
         late: Number of this rank's gradients that were too late for their step.
         within_node: The part of `sent` that hierarchical compression kept inside the node, where
             it is not compressed.
@@ -63,6 +60,8 @@ class Traffic(_Items):
     total_off_node: int = 0
 
     def __new__(cls, *items: Any, other: int = 0, total_off_node: int = 0, **named: Any) -> Traffic:
+        if len(items) > 5 and isinstance(items[5], float):  # `gain`, in pickles up to 0.5.0
+            items = items[:5] + items[6:]
         traffic = super().__new__(cls, *items, **named)
         traffic.other, traffic.total_off_node = other, total_off_node or traffic.off_node
         return traffic
@@ -118,11 +117,6 @@ class Traffic(_Items):
             yield f"residual norm {self.residual:.3g}"
         if self.drift:
             yield f"relative replica drift {self.drift:.2g}"
-        if self.gain >= 1:
-            yield f"compressed exchange {self.gain:.1f} times as fast as dense"
-        elif self.gain:
-            yield f"compressed exchange {1 / self.gain:.1f} times as slow as dense"
-            yield "compression does not help here"
         if self.late:
             yield f"{self.late} times too late for a step"
         if self.skipped:

@@ -78,7 +78,6 @@ def test_training_sends_no_test_message(gloo):
     before = written(gloo)
     train(model, torch.optim.SGD(model.parameters()), steps=10)
     assert written(gloo) - before < 1.2 * state.traffic.sent
-    assert state.traffic.gain == 0
 
 
 @pytest.mark.parametrize("compressor, share", [(None, 1), ("bf16", 0.5)])

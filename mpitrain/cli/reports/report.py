@@ -178,7 +178,7 @@ def ddp(ranks):
              f"{megabytes(found['nbytes'], 2)} MB of gradients"]
     if "traffic" in ranks[0].facts:  # of mt.register_compression or mt.register_synchronizer
         noted = ranks[0].facts["traffic"]
-        sizes = Traffic(*noted["nbytes"], 0, 0, 0, 0, other=noted.get("other", 0))
+        sizes = Traffic(*noted["nbytes"], 0, 0, 0, other=noted.get("other", 0))
         lines.append(f"up to its last recorded step, rank {ranks[0].rank} {sizes}")
         totals = [split.without_saves for split in splits(ranks[0])[1:]]
         if totals:  # a median hides local SGD

@@ -6,35 +6,13 @@ where copying a gradient is faster than encoding it.
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from statistics import median
-from typing import Any
 
 import torch
 
-from mpitrain.utils.protocols import Work
-
-BENCHMARK_STEP, NBYTES = 8, 1 << 20  # released names without effect
 WARMUP_STEPS = 80  # bucket autotuning is over by then
 TRIALS, TRIAL_STEPS = 12, 4  # the first step of a trial is not timed
 MIN_SPEEDUP = 1.03  # less than this is noise
-
-
-@dataclass
-class CompressionBenchmark:
-    """Deprecated; it measures nothing, and exists so that programs that import it still run."""
-
-    dense: Callable[[Any], Work]
-    compressed: Callable[[Any], Work]
-    all_reduce_max: Callable[[torch.Tensor], None]
-    device: torch.device
-    name: str
-    gain: float = 0.0
-    steps: int = 0
-    remedy: str = "leave it out"
-
-    def step(self, warns: bool) -> None:
-        self.steps += 1
 
 
 class CompressionTuner:
@@ -43,8 +21,6 @@ class CompressionTuner:
     It serves compressor="auto". Single messages would mislead, as backward hides some of them.
     With `over_nccl` the host runs ahead of the GPU, so it waits for it around each trial.
     """
-
-    gain = 0.0  # not measured for a single message
 
     def __init__(
         self,
@@ -57,7 +33,7 @@ class CompressionTuner:
         self._steps, self._last_time = -WARMUP_STEPS, 0.0
         self._seconds = torch.zeros(2, TRIALS // 2, dtype=torch.float64, device="cpu")
 
-    def step(self, warns: bool = False) -> None:
+    def step(self) -> None:
         self._steps += 1
         if not 0 <= self._steps <= TRIAL_STEPS * TRIALS:
             return

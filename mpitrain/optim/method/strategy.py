@@ -583,7 +583,6 @@ class Strategy:
             encoding=meter.seconds,
             residual=residual,
             drift=self.rounds.drift,
-            gain=0.0,
             late=getattr(self.rounds.clerk, "late", 0),
             within_node=int(meter.within_node),
             skipped=meter.skipped,

@@ -28,14 +28,13 @@ def test_a_report_says_what_a_method_has_sent(tmp_path, capsys):
             run,
             step,
             loss=2.0,
-            traffic=Traffic(2_000_000 * step, 8_000_000 * step, 0.5, float("inf"), 0.0, 0.25),
+            traffic=Traffic(2_000_000 * step, 8_000_000 * step, 0.5, float("inf"), 0.0),
         )
     rows = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
     assert rows[1]["traffic"]["sent"] == 4_000_000 and rows[1]["traffic"]["residual"] is None
     report.main([run])
     said = capsys.readouterr().out
     assert "sent 4.0 MB, 25.0 % of dense gradients" in said
-    assert "4.0 times as slow as dense; compression does not help here" in said
 
 
 @pytest.mark.parametrize(
@@ -48,7 +47,7 @@ def test_auto_stays_with_what_makes_steps_shorter(monkeypatch, plain, packed, pa
     for step in range(400):
         slow = 5.0 if step % 50 == 7 else 0.0  # a save now and then
         clock[0] += (packed if used[-1] else plain) + slow
-        tried.step(warns=True)
+        tried.step()
         if step < WARMUP_STEPS - 1:
             assert used == [False]
     assert used[-1] == pays and len(used) == TRIALS + 3

@@ -1,6 +1,7 @@
 """What is sent beside the rounds, and what is neither sent nor copied. Ranks are threads."""
 
 import copy
+import copyreg
 import pickle
 import weakref
 from types import SimpleNamespace
@@ -43,15 +44,27 @@ def models_sent(comm, action):
     return round(sum(nbytes for _, nbytes in comm.sent[before:]) / MODEL, 1)
 
 
-def test_traffic_is_a_tuple_of_ten_that_keeps_its_other_bytes(tmp_path, capsys):
-    traffic = Traffic(10**6, 10**7, 0.0, 0.0, 0.0, 0.0, other=2 * 10**6, total_off_node=10**6)
-    assert len(traffic) == len(traffic._asdict()) == 10
+def test_traffic_is_a_tuple_of_nine_that_keeps_its_other_bytes(tmp_path, capsys):
+    traffic = Traffic(10**6, 10**7, 0.0, 0.0, 0.0, other=2 * 10**6, total_off_node=10**6)
+    assert len(traffic) == len(traffic._asdict()) == 9
     for same in copy.deepcopy(traffic), pickle.loads(pickle.dumps(traffic)), traffic._replace():
         assert (same, same.total, same.total_off_node) == (traffic, 3 * 10**6, 10**6)
     assert Traffic._make(traffic).total == Traffic(**traffic._asdict()).total == 10**6
     mt.record(str(tmp_path), 1, loss=1.0, traffic=traffic)
     report.main([str(tmp_path)])
     assert "total 3.0 MB, 30.0 % of dense gradients; 1.0 MB to other" in capsys.readouterr().out
+
+
+def test_a_pickle_with_a_gain_in_sixth_place_keeps_its_other_fields():
+    class Stored:  # pickled as in 0.5.0, and loaded by the same call of `__new__`
+        def __reduce__(self):
+            items = 1, 2, 0.5, 0.25, 0.125, 1.5, 3, 4, 5, 6
+            return copyreg.__newobj__, (Traffic, *items), {"other": 7}
+
+        __class__ = Traffic
+
+    traffic = pickle.loads(pickle.dumps(Stored()))
+    assert (traffic.drift, traffic.late, traffic.off_node, traffic.total) == (0.125, 3, 6, 8)
 
 
 def test_a_second_save_averages_only_what_has_changed():
