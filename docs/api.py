@@ -50,9 +50,8 @@ SECTIONS = {  # names below `mpitrain`
 }
 RETURNED = {"Communicator", "Work", "Bound", "Traffic", "DDPState", "FSDPState"}  # not constructed
 INTERNAL = re.compile(  # members that only mpitrain calls
-    "_(?!_call__).*|chosen|fail|gradients|lane|note_step|retire|check_state_dict|check_saved"
-    "|empty_shards"
-    "|follow|follow_scheduler|follow_state|exchange|forward|listen|.*communication_state"
+    "_(?!_call__).*|chosen|fail|gradients|lane|note_step|retire|check_state_dict"
+    "|follow|follow_scheduler|exchange|forward|listen|.*communication_state"
 )
 Definition = ast.Module | ast.ClassDef | ast.FunctionDef
 FILES: dict[Definition, Path] = {}  # of what `find` has returned

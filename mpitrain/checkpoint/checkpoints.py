@@ -58,6 +58,7 @@ from mpitrain.errors import (
 from mpitrain.runtime import handled, launch, steps
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.utils import filesystem
+from mpitrain.utils.checkpointable import checkpointable
 from mpitrain.utils.dtensors import reshard
 from mpitrain.utils.refusals import refuse
 
@@ -290,8 +291,7 @@ class Checkpoints:
         if not launch.is_measuring():
             with self._refusing_inexact(step), self._keeping_sound_snapshot():
                 self._save(step, parts, blocking)
-            if hasattr(parts["data"], "check_saved"):
-                parts["data"].check_saved(self._finish)
+            checkpointable(parts["data"]).check_saved(self._finish)
         return self._directory.file(file_name(step))
 
     def _save(self, step, parts, blocking):
@@ -492,10 +492,7 @@ class Checkpoints:
         optimizer, scheduler, data = parts["optimizer"], parts["scheduler"], parts["data"]
         self.skipped = []
         training = TrainingState(parts, self._streams)
-        if hasattr(data, "follow_state"):
-            data.follow_state(training)
-        if hasattr(data, "follow_scheduler"):
-            data.follow_scheduler(scheduler)
+        checkpointable(data).follow_training(training, scheduler)
         is_lone = self._may_join and is_resume(parts)
         lone = LoneResume(self._directory, self._streams) if is_lone else None
         index, details = self._find(parts, verify, step)
@@ -521,7 +518,7 @@ class Checkpoints:
             if self._comm.rank == 0:
                 resumes.note_load(self._directory.path, 0, is_resume=is_resume(parts))
             return 0
-        if hasattr(data, "follow_state"):
+        if data is not None:
             training.loaded()
         if optimizer is not None:
             self._comm.note_step(index.step, saved=True)

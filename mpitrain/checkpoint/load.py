@@ -44,6 +44,7 @@ from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Damaged, Diverged, Mismatch, Unreadable, UsageError
 from mpitrain.synchronizers.local_steps import exit_check
 from mpitrain.utils import torch_compat
+from mpitrain.utils.checkpointable import checkpointable, is_collective, traits_of
 from mpitrain.utils.filesystem import LookupCache
 from mpitrain.utils.refusals import refuse
 
@@ -126,8 +127,7 @@ def with_methods(comm, index, parts):
 
 
 def _load_parts(comm, index, parts, own, dropped):
-    if parts["optimizer"] is not None:
-        names.settle(parts["optimizer"])
+    checkpointable(parts["optimizer"]).finish_updates()
     classified = reading(index.name)
     classes.find.cache_clear()
     if comm.size == index.world_size:
@@ -207,12 +207,11 @@ def _check_part(reader, part, parts, comm):
             state = _own_state(comm, reader, per_rank.DATA, lambda: tree["state"])
             saved = reader.index.world_size
             if comm and per_rank.DATA in reader.index.datasets and comm.size != saved \
-                    and not getattr(value, "replicated", False):
+                    and not traits_of(value).replicated:
                 raise Mismatch(f"data has a position for each of {saved} ranks and there are "
                                f"{comm.size}: resume on {saved}, or leave out data=")
-        if hasattr(value, "check_state_dict"):
-            with _misfit(reader):
-                value.check_state_dict(state)
+        with _misfit(reader):
+            checkpointable(value).check_state(state)
     if part == "extra" and not isinstance(tree, dict):
         raise Damaged(f"{reader.index.name}: extra is not a dict")
 
@@ -334,7 +333,7 @@ def _read_optimizer(reader, optimizer, model):
 
 def _read_state(reader, item, document):
     """Return the saved state of `item`; of its sharded tensors, only this rank's shard."""
-    if not (per_rank.is_collective(item) and hasattr(item, "empty_shards")):
+    if traits_of(item).has_pieces or not is_collective(item):
         return divided.read_state(reader, item, document)
     paths = {}
 
@@ -342,7 +341,7 @@ def _read_state(reader, item, document):
         paths[tensor := reader.outline(path)] = path
         return tensor
 
-    shards = item.empty_shards(decode(document, outline))
+    shards = checkpointable(item).empty_shards(decode(document, outline))
     return _read_into(reader, document, {paths[tensor]: x for tensor, x in shards.items()})
 
 

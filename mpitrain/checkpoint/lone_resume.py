@@ -28,6 +28,7 @@ from mpitrain.comm import ranks, world
 from mpitrain.config import environment
 from mpitrain.runtime import launch
 from mpitrain.utils import run_clock
+from mpitrain.utils.checkpointable import traits_of
 from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import store_of
 
@@ -111,6 +112,6 @@ def _find_per_rank_parts(parts: Mapping[str, Any]) -> list[str]:
         for name, item in parts["state"].items()
         if not isinstance(item, Module | Optimizer | LRScheduler)
     ]
-    if parts["data"] is not None and not getattr(parts["data"], "replicated", False):
+    if parts["data"] is not None and not traits_of(parts["data"]).replicated:
         names.append("data")
     return names

@@ -9,13 +9,14 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from mpitrain.checkpoint.contents import dtensors, methods, per_rank
+from mpitrain.checkpoint.contents import dtensors, methods
 from mpitrain.comm import ranks, world
 from mpitrain.comm.process_group import comm_of
 from mpitrain.config import environment
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils import run_clock
+from mpitrain.utils.checkpointable import is_collective
 from mpitrain.utils.torch_compat import store_of
 
 _calls = itertools.count()  # of `await_others`
@@ -51,8 +52,8 @@ def need_all(parts: Mapping[str, Any], omitted_methods: bool = True) -> bool:
     """Return whether these arguments of `save` or `load` cannot be handled by one rank."""
     if omitted_methods and methods.need_other_ranks(parts, torch_size()):
         return True
-    is_collective = any(map(per_rank.is_collective, parts["state"].values()))
-    return is_collective or dtensors.is_sharded(parts["model"])
+    has_method = any(map(is_collective, parts["state"].values()))
+    return has_method or dtensors.is_sharded(parts["model"])
 
 
 def await_others(directory: str) -> None:

@@ -53,11 +53,12 @@ from mpitrain.comm import ranks
 from mpitrain.data import checks
 from mpitrain.data.chunk_shuffle import ChunkShuffle, check_chunks
 from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
-from mpitrain.data.resume import Phase, Position, draw_loader_seed
+from mpitrain.data.resume import DataInCheckpoint, Phase, Position, draw_loader_seed
 from mpitrain.data.usage import NextLoop, Usage
 from mpitrain.data.weights import SampleWeights, check_digest
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.runtime.preemption.signals import is_stopping
+from mpitrain.utils.checkpointable import CheckpointTraits
 from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import DATASET
 
@@ -95,7 +96,6 @@ class Sampler(torch.utils.data.Sampler):
     """
 
     drop_last = True
-    replicated = True   # for checkpoints: ranks that step together have the same state
 
     # Class-level defaults, since pickles of earlier versions lack these attributes.
     _weights = None     # the distribution of the draws, or None for a permutation
@@ -456,13 +456,8 @@ class Sampler(torch.utils.data.Sampler):
         self._may_drop |= state["epoch"] > 0 or state["consumed"] > 0  # it has served training
         self._marked.seek(self._epoch, self._start)
 
-    def check_saved(self, wait):
-        """Raise if the save resumes wrongly, after `wait()` has completed it; for `Checkpoints`."""
-        self._marked.check_saved(wait)
-
-    def follow_state(self, state):
-        """Take the other objects of a checkpoint; `Checkpoints.load` calls it. Local."""
-        self._marked.state = state
+    def __checkpoint__(self):
+        return _SamplerInCheckpoint(self)
 
     def follow_scheduler(self, scheduler):
         """Take a scheduler that steps once an epoch as a sign of how far the program is. Local.
@@ -658,3 +653,21 @@ def _mixed(x):
 
 
 Pass = EpochIterator  # its name in older pickles
+
+
+class _SamplerInCheckpoint(DataInCheckpoint):
+    def __init__(self, sampler):
+        super().__init__(sampler._marked, sampler.check_state_dict)
+        self._sampler = sampler
+
+    def checkpoint_traits(self):
+        return CheckpointTraits(replicated=True, global_batch=self._sampler.global_batch)
+
+    def common_position(self, state, asynchronous):
+        # What a Sampler finds out about the program may differ by a progress bar: rank 0's counts.
+        free = ("then", "catch_up", *(("epoch", "consumed") if asynchronous else ()))
+        return {name: value for name, value in state.items() if name not in free}
+
+    def follow_training(self, training, scheduler):
+        super().follow_training(training, scheduler)
+        self._sampler.follow_scheduler(scheduler)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import copy
 import enum
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import torch
 
@@ -25,6 +25,7 @@ from mpitrain.comm import ranks
 from mpitrain.data.usage import count_training
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.runtime.preemption.signals import is_stopping
+from mpitrain.utils.checkpointable import Checkpointable, TrainingState
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.refusals import is_allowed, refuse
 
@@ -39,19 +40,6 @@ class Phase(enum.Enum):
     READY = enum.auto()  # before the first batch that this call of `batches` yields
     RUNNING = enum.auto()
     FINISHED = enum.auto()  # the loop over `batches` has run to its end
-
-
-class TrainingState(Protocol):
-    """The other objects that the program gave to `Checkpoints.load`."""
-
-    def start(self) -> None:
-        """Undo what the program has drawn from the random generators since the load."""
-
-    def snapshot(self) -> Callable[[], None]:
-        """Return a function that restores their present state."""
-
-    def schedule(self) -> Any:
-        """Return a value that changes when a scheduler steps."""
 
 
 class Position:
@@ -201,6 +189,22 @@ def draw_loader_seed() -> None:
     torch.empty((), dtype=torch.int64, device="cpu").random_()
 
 
+class DataInCheckpoint(Checkpointable):
+    """The part of a `Loop` in a checkpoint. `check` is its `check_state_dict`."""
+
+    def __init__(self, position: Position, check: Callable[[dict[str, Any]], None]) -> None:
+        self._position, self._check = position, check
+
+    def check_saved(self, wait: Callable[[], None]) -> None:
+        self._position.check_saved(wait)
+
+    def follow_training(self, training: TrainingState, scheduler: Any) -> None:
+        self._position.state = training
+
+    def check_state(self, state: dict[str, Any]) -> None:
+        self._check(state)
+
+
 class Loop:
     """Make a training loop over a stream or torchdata's StatefulDataLoader resumable.
 
@@ -257,13 +261,8 @@ class Loop:
         self._position.seek(state["epoch"], state["batches"])
         self._loaded = copy.deepcopy(state["data"])
 
-    def check_saved(self, wait: Callable[[], None]) -> None:
-        """Raise if the save resumes wrongly, after `wait()` has completed it; for `Checkpoints`."""
-        self._position.check_saved(wait)
-
-    def follow_state(self, state: TrainingState) -> None:
-        """Register the other objects of a checkpoint; `Checkpoints.load` calls it."""
-        self._position.state = state
+    def __checkpoint__(self) -> Checkpointable:
+        return DataInCheckpoint(self._position, self.check_state_dict)
 
     def _epochs(self, epochs: Iterator[int]) -> Iterator[int]:
         for epoch in epochs:

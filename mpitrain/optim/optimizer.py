@@ -10,7 +10,7 @@ outlasts a rebuild: the step count, the byte counts and the save requests.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple, NoReturn, TypedDict
 from weakref import WeakValueDictionary
@@ -35,6 +35,7 @@ from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.inner.optimizer_state import compare_state
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
+from mpitrain.utils.checkpointable import Checkpointable, CheckpointTraits, CommunicationState
 from mpitrain.utils.dynamo import as_called, pauses_compiler
 from mpitrain.utils.optimizer_list import SAVE_PER_RANK, has_known_step
 from mpitrain.utils.protocols import Comm
@@ -438,7 +439,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._coordinator is not None:
             self._check_not_in_join("close()")
             try:
-                with self._keeping_pieces():  # they are dropped
+                with self.__checkpoint__().keeping_pieces():  # they are dropped
                     self._coordinator.finish(average=True)
             finally:
                 self._release()
@@ -634,7 +635,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             return self.state_dict()
         self._coordinator.strategy.average()
         if self._coordinator.strategy.stateful:  # otherwise the result holds no buckets
-            self._pin_buckets()
+            self._parts.pin_buckets()
         return self._add_method_state(self._coordinator.update.full_state_dict())
 
     def _check_replicated(self) -> None:
@@ -658,7 +659,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         def state_dict() -> dict[str, Any]:
             self.synchronize(gradients=False)
-            self._pin_buckets()
+            self._parts.pin_buckets()
             state = self.full_state_dict()
             self._check_replicated()
             return {"state": (to_cpu(state), self.communication_plan())}
@@ -693,18 +694,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             extra["new"] = {}  # DCP neither stores nor overwrites an empty dict
         return state_dict
 
-    def _keeping_pieces(self) -> AbstractContextManager[None]:
-        """`Checkpoints` saves and loads within it; see `utils.pieces`."""
-        parts = self._coordinator
-        return parts.strategy.state.keeping_pieces() if parts else nullcontext()
-
-    def _gather_pieces(self) -> None:
-        if self._coordinator is not None:
-            self._coordinator.strategy.state.gather_after_checkpoint()
-
-    def _pin_buckets(self) -> None:
-        """`Checkpoints` calls it before it stores the buckets. Collective."""
-        self._parts.pin_buckets()
+    def __checkpoint__(self) -> Checkpointable:
+        return _InCheckpoint(self)
 
     def _add_method_state(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         if state_dict.get("state") == {} and state_dict.get("param_groups"):
@@ -775,7 +766,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.companions.add(objects)
         self.companions.complete = True
 
-    def communication_state(self) -> dict[str, Any]:
+    def communication_state(self) -> CommunicationState:
         """Return the plan and the state of compressor and synchronizer, for a checkpoint.
 
         It does not communicate. After `full_state_dict` it is equal on all ranks.
@@ -783,7 +774,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         method = self._parts.strategy.state.collect()
         return {"plan": {**self.communication_plan(), "method": method}, "rows": {}}
 
-    def load_communication_state(self, state: dict[str, Any]) -> list[str]:
+    def load_communication_state(self, state: CommunicationState) -> list[str]:
         """Load the same `communication_state` on all ranks; return what is dropped, in words."""
         return self._parts.strategy.state.load(state["plan"].get("method", {}))
 
@@ -894,6 +885,44 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def __repr__(self) -> str:
         return f"DistributedOptimizer({self.inner!r})"
+
+
+class _InCheckpoint(Checkpointable):
+    def __init__(self, optimizer: DistributedOptimizer) -> None:
+        self._optimizer = optimizer
+
+    def checkpoint_traits(self) -> CheckpointTraits:
+        return CheckpointTraits(
+            communicates=True,
+            ranks=self._optimizer.comm.size,
+            asynchronous=self._optimizer.asynchronous,
+            has_pieces=True,
+        )
+
+    def keeping_pieces(self) -> AbstractContextManager[None]:
+        parts = self._optimizer._coordinator
+        return parts.strategy.state.keeping_pieces() if parts else nullcontext()
+
+    def finish_updates(self) -> None:
+        self._optimizer.synchronize(gradients=False)
+
+    def restore_pieces(self) -> None:
+        if parts := self._optimizer._coordinator:
+            parts.strategy.state.gather_after_checkpoint()
+
+    def pin_buckets(self) -> None:
+        self._optimizer._parts.pin_buckets()
+
+    def communication_state(self) -> CommunicationState:
+        return self._optimizer.communication_state()
+
+    def follow_schedulers(self, objects: Sequence[object], is_complete: bool) -> None:
+        self._optimizer.companions.add(objects)
+        self._optimizer.companions.complete |= is_complete
+
+    def load_communication_state(self, state: CommunicationState) -> list[str]:
+        self._optimizer.resume_plan(state["plan"])
+        return self._optimizer.load_communication_state(state)
 
 
 def _run_ahead(closure: Closure) -> Closure:

@@ -1,8 +1,8 @@
 """Stand-ins for the tensors that a node's ranks divide, so that a checkpoint needs none whole.
 
-An object with such state has the context manager `_keeping_pieces()`. Within it, its state dicts
-may hold a `TensorPiece` in place of a tensor, and those that it loads a `StoredTensor`. The file
-holds whole tensors, so its contents do not depend on the nodes.
+Within `Checkpointable.keeping_pieces()`, the state dicts of an object with such state may hold a
+`TensorPiece` in place of a tensor, and those that it loads a `StoredTensor`. The file holds whole
+tensors, so its contents do not depend on the nodes.
 
 Where one rank gives a `TensorPiece`, all must, also a rank that holds all of the tensor or nothing.
 """

@@ -1,41 +1,33 @@
 """Lists the compressors and synchronizers that are registered on DDP and FSDP2 models.
 
-A checkpoint finds them here by the model's parameters, so the program need not pass them.
+A checkpoint finds them here by the model's parameters, so the program need not pass them. It saves
+each like an object of `state`; see `utils.checkpointable`.
 """
 
 import weakref
-from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from typing import Any
+
+_parameter_ids = weakref.WeakKeyDictionary[Any, frozenset[int]]()  # by method
 
 
-class Registration(NamedTuple):
-    parameter_ids: frozenset[int]  # the method keeps these parameters alive
-    ranks: int  # that must save it together
-    has_state: bool  # without which a resume would train differently
-    is_within_round: Callable[[Any], bool]  # given the method: whether the replicas differ now
-
-
-_open = weakref.WeakKeyDictionary[Any, Registration]()
-
-
-def add(method: object, registration: Registration) -> None:
-    """Register `method`, in place of any earlier one for its parameters."""
-    for earlier, other in list(_open.items()):
-        if other.parameter_ids & registration.parameter_ids:
+def add(method: object, parameters: Iterable[object]) -> None:
+    """Register `method` in place of any earlier one for `parameters`, which it must keep alive."""
+    ids = frozenset(map(id, parameters))
+    for earlier, other_ids in list(_parameter_ids.items()):
+        if other_ids & ids:
             remove(earlier)
-    _open[method] = registration
+    _parameter_ids[method] = ids
 
 
 def remove(method: object) -> None:
-    _open.pop(method, None)
+    _parameter_ids.pop(method, None)
 
 
-def find(parameters: Iterable[object]) -> dict[Any, Registration]:
+def find(parameters: Iterable[object]) -> list[Any]:
     """Return the methods of these parameters, in their order."""
-    methods = list(_open.items())
-    return {
-        method: registration
-        for parameter in (parameters if methods else ())
-        for method, registration in methods
-        if id(parameter) in registration.parameter_ids
-    }
+    methods = list(_parameter_ids.items())
+    if not methods:
+        return []
+    found = (method for param in parameters for method, ids in methods if id(param) in ids)
+    return list(dict.fromkeys(found))

@@ -4,6 +4,7 @@ import contextlib
 
 import torch
 
+from mpitrain.utils.checkpointable import Checkpointable, CheckpointTraits
 from mpitrain.utils.pieces import StoredTensor, TensorPiece
 
 WHOLE = {
@@ -14,13 +15,22 @@ WHOLE = {
 }
 
 
-class Divided:
+class Divided(Checkpointable):
     """Holds its share of WHOLE if `is_trained`. Outside the context it gives whole tensors."""
+
+    ranks = 1
 
     def __init__(self, comm, is_trained=True):
         self.place, self.keeps, self.pieces = (comm.local_rank, comm.local_size), False, {}
         if is_trained:
             self.pieces = self.expected()
+
+    def __checkpoint__(self):
+        return self
+
+    def checkpoint_traits(self):
+        communicates = isinstance(self, torch.optim.Optimizer)
+        return CheckpointTraits(communicates=communicates, ranks=self.ranks, has_pieces=True)
 
     def bounds(self, count):
         rank, size = self.place
@@ -30,7 +40,7 @@ class Divided:
         return {name: x.flatten()[slice(*self.bounds(x.numel()))] for name, x in WHOLE.items()}
 
     @contextlib.contextmanager
-    def _keeping_pieces(self):
+    def keeping_pieces(self):
         self.keeps = True
         try:
             yield
@@ -69,25 +79,17 @@ class Method(Divided):
 class Optimizer(Divided, torch.optim.SGD):
     """Like a DistributedOptimizer."""
 
-    asynchronous = False
-
     def __init__(self, comm, params, is_trained=True):
         torch.optim.SGD.__init__(self, params)
         Divided.__init__(self, comm, is_trained)
         self.must_keep = True
 
-    def synchronize(self, gradients):
+    def finish_updates(self):
         assert self.keeps == self.must_keep
 
     def full_state_dict(self):
         assert self.keeps == self.must_keep
         return self.state_dict()
-
-    def _pin_buckets(self):
-        pass
-
-    def resume_plan(self, plan):
-        pass
 
     def communication_state(self):
         return {"plan": {"method": self.method()}, "rows": {}}

@@ -5,6 +5,7 @@ from typing import Any
 
 from mpitrain.checkpoint.contents import names, per_rank
 from mpitrain.checkpoint.format.layout import ARGUMENTS, part_labels
+from mpitrain.utils.checkpointable import is_collective
 
 DROPPABLE = ("scheduler", "scaler")  # False says that the program does without the saved one
 
@@ -26,7 +27,7 @@ def to_parts(*values: Any) -> tuple[dict[str, Any], set[str]]:
 
 def labels_of(parts: Mapping[str, Any]) -> list[str]:
     """Return what `Reader.parts` will say of their checkpoint."""
-    keys = [key for key, item in parts["state"].items() if not per_rank.is_collective(item)]
+    keys = [key for key, item in parts["state"].items() if not is_collective(item)]
     return part_labels([name for name in ARGUMENTS if parts[name] is not None], keys)
 
 

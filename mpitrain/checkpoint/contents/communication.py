@@ -1,19 +1,8 @@
-"""How gradients travel between the ranks, and what each rank keeps back of them.
-
-An optimizer that has such state offers it; checkpoints know nothing of buckets or compressors:
-
-    communication_state()             {"plan": plain values, the same on every rank, "rows": name ->
-                                      1-d tensor of this rank, of one length on all}; local
-    check_communication_state(state)  raise Mismatch if it cannot be loaded; change nothing
-    load_communication_state(state)   take it; return None, or in a list of words what it drops
+"""Saves and loads the `CommunicationState` of an optimizer.
 
 What is in rows, say the residual of error feedback of a bucket, becomes a dataset of shape (world,
 n). On another number of ranks every rank gets the mean of the rows: the mean over the ranks, which
-is what the updates lack, is then the same. An optimizer that keeps nothing back may still have a
-plan to go on with:
-
-    communication_plan()              plain values, the same on every rank; local
-    resume_plan(plan)                 take it, or leave it where it is for other ranks; local
+is what the updates lack, is then the same.
 """
 
 import torch
@@ -24,6 +13,7 @@ from mpitrain.checkpoint.format.rawbytes import empty
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch
+from mpitrain.utils.checkpointable import checkpointable, traits_of
 from mpitrain.utils.refusals import refuse
 
 FOLDER = "/communication/"
@@ -31,10 +21,8 @@ FOLDER = "/communication/"
 
 def state_of(optimizer):
     """Return {"plan", "rows"} of `optimizer`, None if it does not communicate. Local."""
-    if hasattr(optimizer, "communication_state"):
-        return optimizer.communication_state()
-    if hasattr(optimizer, "communication_plan"):
-        return {"plan": optimizer.communication_plan(), "rows": {}}
+    if traits_of(optimizer).communicates:
+        return checkpointable(optimizer).communication_state()
     return None
 
 
@@ -45,11 +33,7 @@ def path_of(name):
 
 def check(reader, optimizer):
     """Raise Mismatch if `optimizer` cannot take what the file holds; change nothing."""
-    if hasattr(optimizer, "check_communication_state"):
-        state = _read(reader, optimizer, lambda stored: reader.outline(stored.path)[0])
-        if state is not None:
-            optimizer.check_communication_state(state)
-    if not hasattr(optimizer, "load_communication_state"):
+    if not traits_of(optimizer).communicates:
         document = reader.document("communication")
         rows = list(document["rows"]) if isinstance(document, dict) else []
         if lost := rows[:1] or _kept(reader, document):
@@ -61,16 +45,15 @@ def check(reader, optimizer):
 def restore(comm, reader, optimizer):
     """Give `optimizer` what it held on this rank, if the file has it and the optimizer takes it."""
     document = reader.document("communication")
-    if isinstance(document, dict) and hasattr(optimizer, "resume_plan"):
-        optimizer.resume_plan(document.get("plan"))
-    if not hasattr(optimizer, "load_communication_state"):
+    if document is None or not traits_of(optimizer).communicates:
         return
-    state = _read(reader, optimizer, lambda stored: row_of(reader, stored, comm.rank, comm.size))
-    if state is not None:
-        dropped = optimizer.load_communication_state(state)
-        if dropped and comm.rank == 0:
-            LOG.info("%s holds state that this run does not use, so it is dropped: %s",
-                     reader.index.name, "; ".join(dropped))
+    plan = divided.read_plan(reader, optimizer, document["plan"])
+    rows = {name: row_of(reader, reader.stored(path), comm.rank, comm.size)
+            for name, path in document["rows"].items()}
+    dropped = checkpointable(optimizer).load_communication_state({"plan": plan, "rows": rows})
+    if dropped and comm.rank == 0:
+        LOG.info("%s holds state that this run does not use, so it is dropped: %s",
+                 reader.index.name, "; ".join(dropped))
 
 
 def _kept(reader, document):
@@ -97,12 +80,3 @@ def _row(reader, stored, row):
     data = bytearray(reader.row(stored.path, row))
     return (torch.frombuffer(data, dtype=getattr(torch, stored.dtype)) if data
             else empty(stored.dtype, stored.shape[1:]))
-
-
-def _read(reader, optimizer, row):
-    """Return the state with row(stored) for each dataset; None if the file has none."""
-    document = reader.document("communication")
-    if document is None:
-        return None
-    return {"plan": divided.read_plan(reader, optimizer, document["plan"]),
-            "rows": {name: row(reader.stored(path)) for name, path in document["rows"].items()}}

@@ -21,6 +21,7 @@ from mpitrain.checkpoint.format.layout import BLOCK, quoted
 from mpitrain.checkpoint.format.rawbytes import bytes_of
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Disagreement, SaveFailed
+from mpitrain.utils.checkpointable import traits_of
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import shard_position
 from mpitrain.utils.optimizer_list import parameters_of
@@ -99,8 +100,8 @@ def _kept_equal(model: Any, optimizer: Any, size: int) -> set[str]:
     """Return the quoted names of the parameters that DistributedOptimizer or DDP keeps equal."""
     if model is None:
         return set()
-    spans = getattr(getattr(optimizer, "comm", None), "size", 0) == size
-    params = parameters_of(optimizer) if spans and hasattr(optimizer, "communication_plan") else []
+    traits = traits_of(optimizer)
+    params = parameters_of(optimizer) if traits.communicates and traits.ranks == size else []
     ids = set(map(id, params))
     for ddp in model.modules():
         if isinstance(ddp, DistributedDataParallel) and ddp.process_group.size() == size:

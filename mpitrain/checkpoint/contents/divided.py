@@ -10,24 +10,25 @@ from typing import Any
 
 from mpitrain.checkpoint.format.tree import decode
 from mpitrain.checkpoint.reading.reader import Reader
-from mpitrain.utils.optimizer_list import members_of
+from mpitrain.utils.checkpointable import Checkpointable, checkpointable, traits_of
+from mpitrain.utils.optimizer_list import OptimizerList, members_of
 
 Place = Sequence[str]  # the keys that lead to a value in a state dict
 
 
 def has_pieces(item: object) -> bool:
-    return hasattr(item, "_keeping_pieces")
+    return traits_of(item).has_pieces
 
 
 @contextlib.contextmanager
-def keeping_pieces(item: object, size: int | None = None) -> Iterator[None]:
+def keeping_pieces(item: object, size: int) -> Iterator[None]:
     """Let an object, or the members of an `OptimizerList`, keep their pieces. Local.
 
     size: The number of ranks that save. An object that spans more ranks gives whole tensors.
     """
     with contextlib.ExitStack() as stack:
         for member in _members_with_pieces(item, size):
-            stack.enter_context(member._keeping_pieces())
+            stack.enter_context(member.keeping_pieces())
         yield
 
 
@@ -36,15 +37,14 @@ def gather_pieces(parts: Mapping[str, Any], size: int) -> None:
     objects = parts["state"]
     for item in parts["optimizer"], *(objects[name] for name in sorted(objects)):
         for member in _members_with_pieces(item, size):
-            if hasattr(member, "_gather_pieces"):
-                member._gather_pieces()
+            member.restore_pieces()
 
 
-def _members_with_pieces(item: object, size: int | None) -> Iterator[Any]:
-    members: list[Any] = members_of(item) if hasattr(item, "param_groups") else [item]
-    for member in filter(has_pieces, members):
-        if size is None or getattr(getattr(member, "comm", None), "size", 1) <= size:
-            yield member
+def _members_with_pieces(item: object, size: int) -> Iterator[Checkpointable]:
+    for member in item.members if isinstance(item, OptimizerList) else [item]:
+        traits = traits_of(member)
+        if traits.has_pieces and traits.ranks <= size:
+            yield checkpointable(member)
 
 
 def read_plan(reader: Reader, optimizer: Any, document: Any) -> Any:

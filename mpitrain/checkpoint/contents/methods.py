@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from mpitrain.checkpoint.contents import dtensors, names
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.utils import registered_methods
-from mpitrain.utils.registered_methods import Registration
+from mpitrain.utils.checkpointable import checkpointable, traits_of
 
 
 def for_save(parts: Mapping[str, Any], ranks: int) -> dict[str, Any]:
@@ -22,7 +22,7 @@ def for_save(parts: Mapping[str, Any], ranks: int) -> dict[str, Any]:
     methods = _find_omitted(parts, ranks)
     if not _has_optimizer(parts):
         is_sharded = bool(methods) and dtensors.is_sharded(parts["model"])
-        methods = {x: each for x, each in methods.items() if is_sharded and each.is_within_round(x)}
+        methods = [x for x in methods if is_sharded and traits_of(x).is_within_round]
     keys = (f"method[{number}]" if number else "method" for number in count())
     free = (key for key in keys if key not in parts["state"])
     return {**parts["state"], **dict(zip(free, methods, strict=False))}
@@ -30,15 +30,15 @@ def for_save(parts: Mapping[str, Any], ranks: int) -> dict[str, Any]:
 
 def for_load(parts: Mapping[str, Any], ranks: int, reader: Reader) -> dict[str, Any]:
     """Return the same, under the file's keys. A method that the file lacks starts empty."""
-    methods = _find_omitted(parts, ranks) if _has_optimizer(parts) else {}
+    methods = _find_omitted(parts, ranks) if _has_optimizer(parts) else []
     keys = [key for key in reader.method_keys() if key not in parts["state"]] if methods else []
     return {**parts["state"], **dict(zip(keys, methods, strict=False))}
 
 
 def need_other_ranks(parts: Mapping[str, Any], ranks: int) -> bool:
     """Return whether these parts have a method whose state all of so many ranks must save."""
-    methods = _find_omitted(parts, ranks) if _has_optimizer(parts) else {}
-    return any(each.has_state and each.ranks > 1 for each in methods.values())
+    methods = _find_omitted(parts, ranks) if _has_optimizer(parts) else []
+    return any(each.has_state and each.ranks > 1 for each in map(traits_of, methods))
 
 
 def _has_optimizer(parts: Mapping[str, Any]) -> bool:
@@ -46,10 +46,11 @@ def _has_optimizer(parts: Mapping[str, Any]) -> bool:
     return in_state or parts["optimizer"] is not None
 
 
-def _find_omitted(parts: Mapping[str, Any], ranks: int) -> dict[Any, Registration]:
+def _find_omitted(parts: Mapping[str, Any], ranks: int) -> list[Any]:
     """Return the model's methods that are not in `state`, and that so many ranks can save."""
     if parts["model"] is None:
-        return {}
-    passed = set(map(id, parts["state"].values()))
+        return []
+    passed = [*parts["state"].values(), *map(checkpointable, parts["state"].values())]
     methods = registered_methods.find(names.unwrapped(parts["model"]).parameters())
-    return {x: each for x, each in methods.items() if id(x) not in passed and each.ranks <= ranks}
+    omitted = [method for method in methods if not any(method is item for item in passed)]
+    return [method for method in omitted if traits_of(method).ranks <= ranks]

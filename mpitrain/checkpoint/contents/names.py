@@ -15,6 +15,7 @@ from mpitrain.checkpoint.contents.optimizers import SavedOptimizers, whole_state
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils import torch_compat
+from mpitrain.utils.checkpointable import inner_optimizer, traits_of
 from mpitrain.utils.optimizer_list import is_zero, members_of, parameters_of
 from mpitrain.utils.torch_compat import unwrapped_name as clean
 
@@ -101,12 +102,6 @@ def group_names(optimizer, model):
     return groups
 
 
-def settle(optimizer):
-    """Return when updates that step() deferred are in the parameters. Collective, where it does."""
-    if hasattr(optimizer, "full_state_dict"):
-        optimizer.synchronize(gradients=False)
-
-
 def optimizer_state(optimizer, model):
     """Return the optimizer's whole state by parameter name. Collective for a DistributedOptimizer.
 
@@ -115,7 +110,7 @@ def optimizer_state(optimizer, model):
     """
     state = whole_state_dict(optimizer)
     names_by_group = group_names(optimizer, model)  # after the collective: one rank may raise
-    if "mpitrain" in state and not hasattr(optimizer, "full_state_dict"):
+    if "mpitrain" in state and not traits_of(optimizer).communicates:
         inexact.note(f"optimizer={type(optimizer).__name__} wraps a DistributedOptimizer, whose "
                      "compressor and synchronizer state is left out: pass the DistributedOptimizer")
     names, groups = {}, []
@@ -239,6 +234,6 @@ def _class_of(optimizer, inside_zero=False):
         return " + ".join(_class_of(member, inside_zero) for member in optimizer.members)
     if inside_zero and is_zero(optimizer):
         optimizer = optimizer.optim
-    inner = getattr(optimizer, "inner", optimizer)
+    inner = inner_optimizer(optimizer)
     return next(kind.__name__ for kind in type(inner).__mro__
                 if not kind.__module__.startswith("mpitrain.horovod"))

@@ -5,9 +5,15 @@ from typing import Any
 
 from mpitrain.checkpoint.contents.zero import zero_state_dict
 from mpitrain.errors import UsageError
+from mpitrain.utils.checkpointable import (
+    Checkpointable,
+    CheckpointTraits,
+    CommunicationState,
+    StateDict,
+    checkpointable,
+    traits_of,
+)
 from mpitrain.utils.optimizer_list import OptimizerList, is_zero, parameters_of
-
-StateDict = dict[str, Any]
 
 
 def whole_state_dict(optimizer: Any) -> StateDict:
@@ -23,11 +29,11 @@ def whole_state_dict(optimizer: Any) -> StateDict:
     return state
 
 
-class SavedOptimizers(OptimizerList):
-    """Has those methods of `DistributedOptimizer` that `names` and `communication` call."""
+class SavedOptimizers(OptimizerList, Checkpointable):
+    """A list of optimizers as one. The communication plans are stored by position in the list."""
 
     def __init__(self, members: Iterable[Any]) -> None:
-        super().__init__(members)
+        OptimizerList.__init__(self, members)
         if not self.members or not all(hasattr(each, "param_groups") for each in self.members):
             raise UsageError(f"optimizer={self.members!r:.60}: give a list of torch optimizers")
         count = sum(len(set(parameters_of(each))) for each in self.members)
@@ -36,20 +42,21 @@ class SavedOptimizers(OptimizerList):
                 f"the optimizers share {shared} parameters, whose state is stored by name: pass "
                 "one of them in state=, as in state={'second': optimizer}"
             )
-        self._distributed = {
-            str(number): member
-            for number, member in enumerate(self.members)
-            if hasattr(member, "_pin_buckets")
-        }
-        self.asynchronous = any(member.asynchronous for member in self._distributed.values())
 
-    def synchronize(self, gradients: bool) -> None:
-        for member in self._distributed.values():
-            member.synchronize(gradients)
+    def __checkpoint__(self) -> Checkpointable:
+        return self
 
-    def _pin_buckets(self) -> None:
-        for member in self._distributed.values():
-            member._pin_buckets()
+    def checkpoint_traits(self) -> CheckpointTraits:
+        asynchronous = any(traits_of(member).asynchronous for member in self.members)
+        return CheckpointTraits(communicates=True, asynchronous=asynchronous)
+
+    def finish_updates(self) -> None:
+        for member in self._distributed().values():
+            member.finish_updates()
+
+    def pin_buckets(self) -> None:
+        for member in self._distributed().values():
+            member.pin_buckets()
 
     def full_state_dict(self) -> StateDict:
         """Return one state dict, in which a parameter is (the member's number, its own number)."""
@@ -70,16 +77,22 @@ class SavedOptimizers(OptimizerList):
             groups = [{**x, "params": [numbers[key] for key in x["params"]]} for x in groups]
             member.load_state_dict({"state": state, "param_groups": groups})
 
-    def communication_state(self) -> StateDict:
-        plans = {key: x.communication_state()["plan"] for key, x in self._distributed.items()}
+    def communication_state(self) -> CommunicationState:
+        plans = {key: x.communication_state()["plan"] for key, x in self._distributed().items()}
         return {"plan": plans, "rows": {}}
 
-    def load_communication_state(self, state: StateDict) -> list[str]:
+    def load_communication_state(self, state: CommunicationState) -> list[str]:
         dropped = []
         for number, plan in state["plan"].items():
-            if member := self._distributed.get(number):
-                member.resume_plan(plan)
-                dropped += member.load_communication_state({"plan": plan})
+            if member := self._distributed().get(number):
+                dropped += member.load_communication_state({"plan": plan, "rows": {}})
             elif any(plan["method"]["kept"].values()):
                 dropped.append(f"the compressor and synchronizer state of optimizer {number}")
         return dropped
+
+    def _distributed(self) -> dict[str, Checkpointable]:
+        return {
+            str(number): checkpointable(member)
+            for number, member in enumerate(self.members)
+            if traits_of(member).communicates
+        }

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.checkpoint.contents.names import loads_as_module, settle
+from mpitrain.checkpoint.contents.names import loads_as_module
 from mpitrain.checkpoint.contents.optimizers import whole_state_dict
 from mpitrain.checkpoint.format import bulk, classes, divergence
 from mpitrain.checkpoint.format.dtypes import DTYPES, dtype_name
@@ -23,6 +23,7 @@ from mpitrain.checkpoint.format.tree import Tensors, decode, encode
 from mpitrain.checkpoint.reading.opening import Index
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.errors import Mismatch, UsageError
+from mpitrain.utils.checkpointable import checkpointable, has_full_state
 from mpitrain.utils.optimizer_list import is_zero
 from mpitrain.utils.subclasses import is_quantized
 
@@ -67,15 +68,10 @@ def with_schedulers(scheduler: Any, objects: Any) -> tuple[Any, Any]:
     return next(iter(scheduler), None), {**others, **objects}
 
 
-def is_collective(item: object) -> bool:
-    """Return whether all ranks must call `item.full_state_dict()`, which is then equal on all."""
-    return bool(getattr(item, "collective_state", False)) and hasattr(item, "full_state_dict")
-
-
 def get_state(item: Any) -> Any:
     """Return an object's state or a dict's copy. It is a collective for a DistributedOptimizer."""
-    if hasattr(item, "full_state_dict"):
-        settle(item)
+    if has_full_state(item):
+        checkpointable(item).finish_updates()
         return item.full_state_dict()
     if is_zero(item):
         return whole_state_dict(item)

@@ -27,6 +27,7 @@ from mpitrain.checkpoint.format.rawbytes import check_plain
 from mpitrain.checkpoint.format.tree import Tensors, encode
 from mpitrain.errors import UsageError
 from mpitrain.utils import torch_compat
+from mpitrain.utils.checkpointable import checkpointable, is_collective, traits_of
 from mpitrain.utils.pieces import TensorPiece
 from mpitrain.utils.subclasses import is_wrapper
 
@@ -63,7 +64,7 @@ def collect(rank, size, parts):
     objects, collective = parts["state"], Tensors()
     # First what communicates: nothing has gone wrong here yet. It may average model and optimizer.
     once = {name: _full_state(objects[name], size) for name in sorted(objects)
-            if per_rank.is_collective(objects[name])}
+            if is_collective(objects[name])}
     if optimizer is not None:
         state = _optimizer_state(optimizer, model, size)
     named = {name: per_rank.get_state(item) for name, item in objects.items() if name not in once}
@@ -117,9 +118,8 @@ def _full_state(item, size):
 
 def _optimizer_state(optimizer, model, size):
     with divided.keeping_pieces(optimizer, size):
-        names.settle(optimizer)
-        if hasattr(optimizer, "_pin_buckets"):
-            optimizer._pin_buckets()
+        checkpointable(optimizer).finish_updates()
+        checkpointable(optimizer).pin_buckets()
         return names.optimizer_state(optimizer, model)
 
 
@@ -147,7 +147,7 @@ def _encode_model(model, weights, shared, own):
 def _encode_owners(parts, weights, tensors):
     document = {"classes": names.owner_classes(parts),
                 "layouts": names.owner_classes(parts, by_layout=True)}
-    if type(batch := getattr(parts["data"], "global_batch", None)) is int:
+    if type(batch := traits_of(parts["data"]).global_batch) is int:
         document["global_batch"] = batch
     if weights is not None:
         document["wrapper"] = encode(names.wrapper_buffers(parts["model"]), "/owners", tensors)
@@ -182,15 +182,11 @@ def _by_rank(parts, data, named):
     """Return what of the state of `data` must agree between ranks, and the Rows of what may not."""
     rows = {per_rank.path_of(name): per_rank.Row(state, f"/state/{quoted(name)}")
             for name, state in named.items()}
-    replicated = getattr(parts["data"], "replicated", False)
-    asynchronous = getattr(parts["optimizer"], "asynchronous", False)
+    replicated = traits_of(parts["data"]).replicated
+    asynchronous = traits_of(parts["optimizer"]).asynchronous
     if parts["data"] is not None and (asynchronous or not replicated):
         rows[per_rank.DATA] = per_rank.Row(data, "/data")
-    if not replicated:
-        return None, rows
-    # What a Sampler finds out about the program may differ by a progress bar: rank 0's counts.
-    free = ("then", "catch_up", *(("epoch", "consumed") if asynchronous else ()))
-    return {name: value for name, value in data.items() if name not in free}, rows
+    return checkpointable(parts["data"]).common_position(data, asynchronous), rows
 
 
 def encode_optimizer(state, tensors):

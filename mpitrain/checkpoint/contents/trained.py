@@ -12,8 +12,9 @@ from torch import Tensor, strided
 from torch.nn import Module, Parameter
 from torch.optim import Optimizer
 
-from mpitrain.checkpoint.contents import names, per_rank
+from mpitrain.checkpoint.contents import names
 from mpitrain.checkpoint.format.layout import quoted
+from mpitrain.utils.checkpointable import is_collective
 
 Named = dict[str, Parameter]
 
@@ -37,7 +38,7 @@ def find_prefixes(parts: Mapping[str, Any], weights: Mapping[str, Any] | None) -
         prefixes += [f"/model/{quoted(key)}" for key in _keys(trained, weights)]
     for key, item in objects.items():
         path = f"/state/{quoted(key)}"
-        if isinstance(item, Optimizer) or per_rank.is_collective(item):
+        if isinstance(item, Optimizer) or is_collective(item):
             prefixes.append(path)
         elif isinstance(item, Module):
             prefixes += [

@@ -8,29 +8,30 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from mpitrain.checkpoint.contents import per_rank, rng
+from mpitrain.utils.checkpointable import checkpointable, is_collective, traits_of
 from mpitrain.utils.optimizer_list import members_of
 
 
 class TrainingState:
-    """Implements `data.resume.TrainingState` for the arguments (`parts`) of `load`."""
+    """Implements `utils.checkpointable.TrainingState` for the arguments of `load`."""
 
     def __init__(self, parts: Mapping[str, Any], streams: Mapping[str, Any]) -> None:
         optimizer, scheduler, scaler = parts["optimizer"], parts["scheduler"], parts["scaler"]
         named = list(parts["state"].values())
         schedulers = [item for item in named if isinstance(item, LRScheduler)]
         # The state of a compressor or synchronizer goes with the optimizer's tensors.
-        local = [item for item in named if not per_rank.is_collective(item)]
+        local = [item for item in named if not is_collective(item)]
         objects = scheduler, scaler, parts["extra"], *local
         self._streams = streams
         self._optimizers = [optimizer, *(item for item in named if isinstance(item, Optimizer))]
         self._schedulers = [scheduler, *schedulers]
         self._objects = [x for x in objects if x is not None and not isinstance(x, Optimizer)]
         self._restore_loaded: Callable[[], None] | None = None
-        self._companions = []
-        for member in (each for each in members_of(optimizer) if hasattr(each, "companions")):
+        self._members = [] if optimizer is None else members_of(optimizer)
+        for member in (each for each in self._members if traits_of(each).communicates):
             attached = [s for s in schedulers if s.optimizer.param_groups is member.param_groups]
-            member.companions.add([scheduler, scaler, *attached])
-            self._companions.append(member.companions)
+            objects = scheduler, scaler, *attached
+            checkpointable(member).follow_schedulers(objects, is_complete=False)
 
     def loaded(self) -> None:
         """Remember the random state that a checkpoint has just restored."""
@@ -38,8 +39,8 @@ class TrainingState:
 
     def start(self) -> None:
         """Undo what the program has drawn from the random generators since the load."""
-        for companions in self._companions:
-            companions.complete = True
+        for member in self._members:
+            checkpointable(member).follow_schedulers((), is_complete=True)
         if self._restore_loaded is not None:
             self._restore_loaded()
             self._restore_loaded = None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, cast, overload
 
 import torch
@@ -25,11 +24,17 @@ from mpitrain.errors import UsageError
 from mpitrain.gradients.rows import sparse_parameters
 from mpitrain.optim.hooks.ddp_hook import BucketReducer, communication_hook
 from mpitrain.optim.hooks.fsdp import FSDPState
-from mpitrain.optim.hooks.registered import Parameters, RegisteredMethod, torch_optimizer
+from mpitrain.optim.hooks.registered import (
+    InCheckpoint,
+    Parameters,
+    RegisteredMethod,
+    torch_optimizer,
+)
 from mpitrain.optim.options import check_no_optimizer_in_backward
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
 from mpitrain.utils import torch_compat
+from mpitrain.utils.checkpointable import Checkpointable
 from mpitrain.utils.dtensors import fsdp_modules
 
 if TYPE_CHECKING:
@@ -291,12 +296,8 @@ class DDPState(RegisteredMethod):
             self._owns_buffers = ddp.broadcast_buffers
             ddp.broadcast_buffers = False
 
-    def _keeping_pieces(self) -> AbstractContextManager[None]:
-        """`Checkpoints` saves and loads within it; see `utils.pieces`."""
-        return self._strategy.state.keeping_pieces()
-
-    def _gather_pieces(self) -> None:
-        self._strategy.state.gather_after_checkpoint()
+    def __checkpoint__(self) -> Checkpointable:
+        return InCheckpoint(self._strategy, self.comm.size, has_pieces=True)
 
     def _is_out_of_batches(self) -> bool:
         return torch_compat.is_out_of_batches(self._ddp())

@@ -23,11 +23,12 @@ from mpitrain.optim.hooks import fsdp_checkpoint
 from mpitrain.optim.hooks.fsdp_hook import ShardReducer
 from mpitrain.optim.hooks.fsdp_internals import checked_units
 from mpitrain.optim.hooks.fsdp_mesh import ShardComm, check_copies, replica_group
-from mpitrain.optim.hooks.registered import Parameters, RegisteredMethod
+from mpitrain.optim.hooks.registered import InCheckpoint, Parameters, RegisteredMethod
 from mpitrain.optim.method.dcp_state import under_own_key, unpack_shard
 from mpitrain.optim.method.strategy import Strategy
 from mpitrain.runtime import handled
 from mpitrain.synchronizers.checks import within_job
+from mpitrain.utils.checkpointable import Checkpointable
 from mpitrain.utils.digests import digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
 from mpitrain.utils.log import get_logger
@@ -252,14 +253,22 @@ class FSDPState(RegisteredMethod):
         saved = state.get("shards", {})
         return state | {"shards": {n: saved.get(n) for n in under_own_key(None, self._place)}}
 
-    def empty_shards(self, outline: dict[str, Any]) -> dict[Tensor, Tensor]:
-        """Return the DTensors into which `Checkpoints` reads the meta tensors of `outline`."""
-        self._check_state_dict(outline)
-        return fsdp_checkpoint.empty_shards(outline, self._saved_as(outline))
+    def __checkpoint__(self) -> Checkpointable:
+        return _ShardsInCheckpoint(self)
 
     def _saved_as(self, state_dict: dict[str, Any]) -> Parameters:
         """Return the parameters by their saved names. Trained ones match by position."""
         return self._dtensors | dict(zip(state_dict["names"], self._params, strict=False))
+
+
+class _ShardsInCheckpoint(InCheckpoint):
+    def __init__(self, state: FSDPState) -> None:
+        super().__init__(state._strategy, state.comm.size)
+        self._state = state
+
+    def empty_shards(self, outline: dict[str, Any]) -> dict[Tensor, Tensor]:
+        self._state._check_state_dict(outline)
+        return fsdp_checkpoint.empty_shards(outline, self._state._saved_as(outline))
 
 
 def _named_dtensors(model: torch.nn.Module, is_list: bool) -> Parameters:

@@ -46,6 +46,7 @@ from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils import registered_methods, torch_compat
+from mpitrain.utils.checkpointable import Checkpointable, CheckpointTraits
 from mpitrain.utils.dtensors import is_dtensor
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
 from mpitrain.utils.optimizer_list import OptimizerList, check_not_zero, members_of, parameters_of
@@ -172,13 +173,7 @@ class RegisteredMethod:
     def _hook_optimizer_steps(self) -> None:
         """Follow the steps of our own optimizers, or without any those of all in the process."""
         self._discarded: DiscardedGradients | None = None
-        registration = registered_methods.Registration(
-            parameter_ids=frozenset(map(id, self._params)),
-            ranks=self.comm.size,
-            has_state=self._strategy.needs_steps,
-            is_within_round=RegisteredMethod._is_within_round,
-        )
-        registered_methods.add(self, registration)
+        registered_methods.add(self, self._params)
         if self._optimizer is None:
             _without_optimizer().add(self)
             transport = self._strategy.transport
@@ -189,9 +184,6 @@ class RegisteredMethod:
         for member in members_of(self._optimizer):
             self._cleanup.callback(member.register_step_pre_hook(self._before_step).remove)
             self._cleanup.callback(member.register_step_post_hook(self._after_step).remove)
-
-    def _is_within_round(self) -> bool:
-        return not (self._strategy.level or self._strategy.model_average.active)
 
     def _watch_replicas(self, model: torch.nn.Module) -> None:
         """Warn if parameters outside `model` drift, and of an evaluation or exit within a round."""
@@ -511,6 +503,9 @@ class RegisteredMethod:
             strategy.average()
         return self._own_state()
 
+    def __checkpoint__(self) -> Checkpointable:
+        return InCheckpoint(self._strategy, self.comm.size)
+
     def _state_for_writers(self) -> dict[str, Any]:
         """Return `full_state_dict` for a framework in which at most one rank of a node saves.
 
@@ -617,6 +612,26 @@ class RegisteredMethod:
                 "this state is closed, by close() or by a later registration for its parameters"
             )
         return self._strategy
+
+
+class InCheckpoint(Checkpointable):
+    def __init__(self, strategy: Strategy, ranks: int, has_pieces: bool = False) -> None:
+        self._strategy, self._ranks, self._has_pieces = strategy, ranks, has_pieces
+
+    def checkpoint_traits(self) -> CheckpointTraits:
+        strategy = self._strategy
+        return CheckpointTraits(
+            ranks=self._ranks,
+            has_state=strategy.needs_steps,
+            is_within_round=not (strategy.level or strategy.model_average.active),
+            has_pieces=self._has_pieces,
+        )
+
+    def keeping_pieces(self) -> AbstractContextManager[None]:
+        return self._strategy.state.keeping_pieces()
+
+    def restore_pieces(self) -> None:
+        self._strategy.state.gather_after_checkpoint()
 
 
 class _OptimizerSteps:

@@ -9,6 +9,7 @@ from checkpoint_ranks import together
 from mpitrain.checkpoint import Checkpoints
 from mpitrain.cli import inspect
 from mpitrain.errors import Disagreement, Mismatch
+from mpitrain.utils.checkpointable import Checkpointable, CheckpointTraits
 
 PLAN = {
     "schedule": "wait_free",
@@ -19,7 +20,7 @@ NAMES = {"bucket 0": torch.float32, "bucket/1": torch.bfloat16}
 COUNT = 700
 
 
-class ErrorFeedback(torch.optim.SGD):
+class ErrorFeedback(torch.optim.SGD, Checkpointable):
     """An optimizer that keeps residuals, as a compressor's error feedback does."""
 
     def __init__(self, model, rank, count=COUNT):
@@ -30,13 +31,14 @@ class ErrorFeedback(torch.optim.SGD):
         }
         self.taken = None
 
+    def __checkpoint__(self):
+        return self
+
+    def checkpoint_traits(self):
+        return CheckpointTraits(communicates=True)
+
     def communication_state(self):
         return {"plan": PLAN, "rows": self.residuals}
-
-    def check_communication_state(self, state):
-        for name, row in state["rows"].items():
-            if row.shape != self.residuals[name].shape:
-                raise Mismatch(f"residual {name!r} has {row.numel()} elements")
 
     def load_communication_state(self, state):
         self.taken = state
@@ -124,20 +126,6 @@ def test_convert_writes_what_so_many_ranks_would_load(tmp_path, capsys, world):
                 else ErrorFeedback(torch.nn.Linear(2, 2), rank).residuals[name]
             )
             assert torch.equal(state["rows"][name], wanted)
-
-
-def test_what_does_not_fit_is_refused_before_anything_changes(tmp_path):
-    save(tmp_path, 1)
-    model = torch.nn.Linear(2, 2)
-    before = {name: value.clone() for name, value in model.state_dict().items()}
-    with pytest.raises(Mismatch, match="does not fit: residual 'bucket 0' has 700 elements"):
-        together(
-            1,
-            lambda comm: Checkpoints(tmp_path, comm=comm).load(
-                model=model, optimizer=ErrorFeedback(model, 0, count=5)
-            ),
-        )
-    assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
 
 
 def test_an_optimizer_without_place_for_them_is_refused(tmp_path):

@@ -19,6 +19,7 @@ from wrappers import Quantized
 from mpitrain.checkpoint import Checkpoints
 from mpitrain.checkpoint.format import layout
 from mpitrain.data import Sampler
+from mpitrain.utils.checkpointable import Checkpointable, CheckpointTraits
 
 GOLDEN = sorted((Path(__file__).parents[1] / "golden").iterdir())
 SCALARS = {"losses": [numpy.float32(0.1), numpy.float32("inf")], "best": numpy.int64(3)}
@@ -26,6 +27,20 @@ KEPT = {
     "plan": {"schedule": "dear", "buckets": []},
     "rows": {"bucket 0": torch.arange(6, dtype=torch.bfloat16) / 8},
 }
+
+
+class Residuals(Checkpointable):
+    taken = None
+
+    def checkpoint_traits(self):
+        return CheckpointTraits(communicates=True)
+
+    def communication_state(self):
+        return KEPT
+
+    def load_communication_state(self, state):
+        self.taken = state
+        return []
 
 
 def run(filled=True):
@@ -42,9 +57,8 @@ def run(filled=True):
         lr=0.25,
     )
     scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 4])
-    optimizer.communication_state = lambda: KEPT
-    optimizer.load_communication_state = lambda state: setattr(optimizer, "taken", state)
-    optimizer.taken = None
+    residuals = Residuals()
+    optimizer.__checkpoint__ = lambda: residuals
 
     class One:
         rank, size = 0, 1
@@ -105,7 +119,7 @@ def test_a_golden_file_is_read_as_it_was_written(tmp_path, golden):
         assert type(quantized) is Quantized and quantized.context == "int8"
         assert (quantized.codes.tolist(), quantized.scale.item()) == ([-127, 1], 0.5)
     assert flat(found["extra"]) == flat(expected["extra"])
-    taken = found["optimizer"].taken
+    taken = found["optimizer"].__checkpoint__().taken
     assert flat(taken) == (flat(KEPT) if golden.name != "version-1" else None)
     torch.manual_seed(2024)
     assert drawn == torch.rand(3).tolist()

@@ -68,7 +68,7 @@ def contents(path):
 def with_whole_tensors(comm):
     run = Run(comm)
     run.optimizer.must_keep = False
-    run.optimizer._keeping_pieces = run.method._keeping_pieces = contextlib.nullcontext
+    run.optimizer.keeping_pieces = run.method.keeping_pieces = contextlib.nullcontext
     return run
 
 
@@ -165,7 +165,7 @@ def test_a_comm_that_lacks_pieces_is_refused_unless_the_method_knows_its_ranks(t
     with pytest.raises(UsageError, match="half is divided .* 1 ranks that save it lack some"):
         checkpoints.save(1, state={"method": method})
     assert not list(tmp_path.glob("step-*"))
-    method.comm = SimpleNamespace(size=2)
+    method.ranks = 2
     checkpoints.save(1, state={"method": method})
     checkpoints.load(state={"method": (loaded := Method(Alone(), is_trained=False))})
     loaded.check()
