@@ -186,7 +186,7 @@ class Coordinator:
             params,
             self.replica.names,
             lane=channel,
-            synchronizer=strategy.transport,
+            transport=strategy.transport,
             schedule=schedules.TABLE[schedule],
             limit=BUCKET_BYTES if bucket_bytes == "auto" else bucket_bytes,
             on_begin=control.start if control else lambda: None,
