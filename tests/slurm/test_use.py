@@ -42,7 +42,7 @@ def test_a_link_of_a_chain_runs_only_if_the_one_before_has_not_finished(slurm, t
 def test_a_spare_node_trains_instead_of_one_with_a_slow_link(slurm, tmp_path, straight):
     slurm.slow(2, "100mbit")
     try:
-        job = slurm.submit(tmp_path, STEPS, spares=1, preflight=True)
+        job = slurm.submit(tmp_path, STEPS, spare_nodes=1, preflight=True)
         job.wait("COMPLETED")
     finally:
         slurm.cluster.shape("none")
@@ -69,7 +69,7 @@ def test_a_job_is_looked_at_and_asked_from_another_node(slurm, tmp_path):
     job.until(lambda: job.saved() > 0, "a checkpoint")
     assert job.show("JobState") == "RUNNING", "it saves and goes on"
 
-    slurm.ask(3, job, "stop", "--after-checkpoint")
+    slurm.ask(3, job, "stop")
     job.wait("FAILED")
     assert job.outcome()[0] == "stop" and job.show("ExitCode") == "76:0"
     assert job.saved() == job.rows("stopped")[0]["step"] and job.restarts() == 0

@@ -34,7 +34,7 @@ def test_a_run_is_asked_to_save_then_to_stop_and_tells_what_became_of_it(
     until(lambda: list((out / "checkpoints").glob("step-*.h5")))
     assert launched.process.poll() is None, "it saves and goes on"
 
-    mpitrain("jobs", "stop", "--after-checkpoint", launched.run_dir, environ=environ, code=0)
+    mpitrain("jobs", "stop", launched.run_dir, environ=environ, code=0)
     assert launched.finish().code == 76
     step = json.loads(metrics.read_text().splitlines()[-1])["step"]
     told = mpitrain("jobs", "status", launched.run_dir, environ=environ, code=0).stdout

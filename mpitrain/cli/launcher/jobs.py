@@ -34,8 +34,6 @@ def main(argv):
                         "status and stop, also the directory of a shared run")
     parser.add_argument("--rank", type=int, default=0, help="with tail: the rank to show")
     parser.add_argument("--lines", type=int, default=LINES, help="with tail: how many lines")
-    parser.add_argument("--after-checkpoint", action="store_true",
-                        help="no effect: on stop, it is the program that has to save")
     options = parser.parse(argv)
     config.check_names([options.verb], VERBS, what="verb")
     shared = shared_run.is_shared_run(options.run)

@@ -20,7 +20,6 @@ SUBMIT = {"slurm": ("sbatch", "--parsable"), "pbs": ("qsub",), "lsf": ("bsub",)}
 AFTER = "--dependency=afterany:{}"
 ARRAY = r"\d+(-\d+(:\d+)?)?(,\d+(-\d+(:\d+)?)?)*(%\d+)?"  # Slurm's own notation
 SUBMIT_SECONDS = 60
-CLOSED = {"summit": "generic-lsf"}  # systems that are gone: the profile for others of their kind
 
 
 def main(argv):
@@ -44,7 +43,7 @@ def main(argv):
         raise UsageError(f"--chain={options.chain}: only under Slurm or PBS; the script for "
                          f"{site.scheduler} resubmits itself until the run is done")
     kind = "chain" if options.chain > 1 else options.kind
-    run = restarts.with_flags(run, site, kind, vars(options) in table)
+    run = restarts.with_flags(run, kind, vars(options))
     script = unused(f"{run.name}-{time.strftime('%Y%m%d-%H%M%S')}",
                     plan.TEMPLATES[site.scheduler][1])
     template, values = plan.values(run, site, options.site, options.nodes, options.time, kind,
@@ -204,9 +203,5 @@ def site_file(folder, name):
     if name.lower().endswith(".toml"):
         return name
     known = sorted(path.stem for path in (folder / "sites").glob("*.toml"))
-    if name not in known and name.lower() in CLOSED:
-        print(f"mpitrain submit: --site={name!r} is deprecated: this system is closed; for another "
-              f"with its scheduler take {CLOSED[name.lower()]!r}", file=sys.stderr)
-        return resources.find(f"jobs/sites/deprecated/{name.lower()}.toml")
     config.check_choice("--site", name, known)
     return folder / "sites" / f"{name}.toml"

@@ -24,7 +24,7 @@ KINDS = {
     "bench": "slurm/bench.sbatch.j2", "scaling": "slurm/scaling.sbatch.j2",
     "apptainer": "container/apptainer.sbatch.j2",
 }
-PBS_KINDS = {"chain": "pbs/chain.pbs.j2"}
+PBS_KINDS = {"chain": "pbs/train.pbs.j2"}
 # what a word of the program may hold: the shell's word for it
 PLACES = {"{run_dir}": '"$run_dir"', "{task}": '"$SLURM_ARRAY_TASK_ID"'}
 SHARED_PLACES = {**PLACES, "{shared_run}": '"$shared_run"'}
@@ -32,8 +32,6 @@ VARIABLE = r"\$[A-Za-z_][A-Za-z0-9_]*|\$\{[A-Za-z_][A-Za-z0-9_]*\}|(?:^|(?<==))~
 # Written as escapes: sbatch refuses a carriage return, bsub reads #BSUB on any line of a script.
 UNPRINTABLE = re.compile("[\x00-\x1f\x7f\udc80-\udcff]")
 ACCOUNT = {"slurm": ("--account", "-A"), "pbs": ("-A",), "lsf": ("-P",), "local": ()}
-# released keys of the configuration: their names today
-RENAMED = {"most_restarts": "max_requeues", "spares": "spare_nodes"}
 # how a value of a type is written in TOML
 WRITTEN = {str: 'text in quotes, as "a"', int: "a whole number without quotes, as 4",
            bool: "true or false, without quotes", list: 'a list, as ["a", "b"]',
@@ -92,21 +90,16 @@ class Quoted(str):
 def made(kind, table, where):
     """Return a Site or Run from a parsed file; raises UsageError naming the wrong key or value."""
     known = {f.name: f for f in fields(kind)}
-    keys = {new: old for old, new in RENAMED.items() if old in table and new in known}
-    config.check_names([key for key in table if key not in keys.values()], known,
-                       what=f"key in {where}:")
+    config.check_names(table, known, what=f"key in {where}:")
     for name, f in known.items():
-        key = keys.get(name, name)
-        if key != name and name in table:
-            raise UsageError(f"{where}: {key!r} is the old name of {name!r}; give only {name!r}")
-        if key not in table:
+        if name not in table:
             if f.default is MISSING and f.default_factory is MISSING:
                 raise UsageError(f"{where} has no {name!r}")
             continue
-        if type(table[key]) is not f.type:
-            raise UsageError(f"{where}: {key}={table[key]!r} is not of type {f.type.__name__}; "
+        if type(table[name]) is not f.type:
+            raise UsageError(f"{where}: {name}={table[name]!r} is not of type {f.type.__name__}; "
                              f"give {WRITTEN[f.type]}")
-    return kind(**{RENAMED.get(key, key): value for key, value in table.items()})
+    return kind(**table)
 
 
 def values(run, site, site_name, nodes, time, kind="train", script="", array=""):
@@ -161,7 +154,6 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         "max_requeues": run.max_requeues, "warn_seconds": run.warn_seconds,
         **restarts.values(run, site, site_name, nodes, kind),
     }
-    found.update({old: found[new] for old, new in RENAMED.items()})  # for copies of old templates
     found["launch"] = _launch_line(site, kind, per_node, found["cpus_per_rank"],
                                    found["stage_option"])
     return kinds.get(kind) or TEMPLATES[site.scheduler][0], found

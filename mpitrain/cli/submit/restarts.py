@@ -17,13 +17,8 @@ MEASURING = ("preflight", "bench", "scaling")  # these ignore the keys of the co
 NEEDS_RESTARTS = "it has no effect without restarts; give --max-restarts too"
 
 
-def with_flags(
-    run: "Run", site: "Site", kind: str, flags: Mapping[str, Any], released: bool
-) -> "Run":
-    """Return `run` with the flags that were given in place of its keys. Raises UsageError.
-
-    released: The configuration says `spares`, which only a Slurm job of the kind `train` heeds.
-    """
+def with_flags(run: "Run", kind: str, flags: Mapping[str, Any]) -> "Run":
+    """Return `run` with the flags that were given in place of its keys. Raises UsageError."""
     given = {key: flags[key] for key in KEYS if flags[key] is not None}
     for key, value in given.items():
         if key != "standby" and value < (least := int(key == "min_nodes")):
@@ -31,10 +26,7 @@ def with_flags(
         if value and kind in MEASURING:
             raise UsageError(f"{_flag(key)}={value!r}: --kind={kind} does not train; leave it out")
     run = replace(run, **given)
-    heeded = site.scheduler == "slurm" and (
-        kind == "train" or (kind == "chain" and run.max_restarts > 0)
-    )
-    if kind in MEASURING or (released and "spare_nodes" not in given and not heeded):
+    if kind in MEASURING:
         return replace(run, spare_nodes=0)
     return run
 

@@ -37,7 +37,6 @@ def test_every_rendering_is_the_one_that_is_kept():
 
 def test_every_template_is_rendered():
     used = {template for template, _ in plan.TEMPLATES.values()} | set(plan.KINDS.values()) - {""}
-    used |= set(plan.PBS_KINDS.values())
     assert used == {
         str(path.relative_to(JOBS)) for path in JOBS.rglob("*.j2") if path.parent.name != "parts"
     }
@@ -376,11 +375,6 @@ def test_the_tasks_of_an_array_cannot_share_a_run_directory(capsys, project):
         printed(capsys, 'program = ["a.py"]\nrun_dir = "out"', "--array", "0-2")
 
 
-def test_summit_is_deprecated_and_still_rendered(capsys, project):
-    out, err = printed(capsys, 'program = ["a.py"]', site="summit")
-    assert '--by "jsrun -n $ranks -a 1 -c 7 -b packed:7"' in out and "deprecated" in err
-
-
 PROGRAM = 'program = ["a.py"]\n'
 
 
@@ -400,7 +394,7 @@ def test_restarts_keep_a_slurm_job_alive_and_flags_win_over_keys(capsys, project
 
 @pytest.mark.parametrize("site", ["polaris", "generic-lsf", "local"])
 def test_without_slurm_the_launcher_gets_only_the_number_of_restarts(capsys, project, site):
-    out, _ = printed(capsys, PROGRAM + "spares = 1", "--max-restarts", "5", site=site)
+    out, _ = printed(capsys, PROGRAM, "--max-restarts", "5", site=site)
     assert "\nmax_restarts=5 " in out and '(--max-restarts "$max_restarts")' in out
     assert "--min-nodes" not in out and "srun" not in out
 
@@ -419,7 +413,6 @@ def test_without_slurm_the_launcher_gets_only_the_number_of_restarts(capsys, pro
         ("spare_nodes = 1", "--max-restarts=1", "polaris", "only under Slurm"),
         ("max_restarts = 1", "--kind=apptainer", "lumi", "can only requeue"),
         ("", "--kind=bench --max-restarts=1", "lumi", "does not train"),
-        ("spares = 1\nspare_nodes = 1", "", "lumi", "give only 'spare_nodes'"),
     ],
 )
 def test_restarts_that_cannot_work_are_refused(capsys, project, keys, options, site, said):
@@ -433,13 +426,12 @@ def test_a_job_that_measures_ignores_the_keys_of_restarts(capsys, project):
     assert "#SBATCH --nodes=1\n" in out and "no-kill" not in out
 
 
-@pytest.mark.parametrize("names", [("spares", "most_restarts"), ("spare_nodes", "max_requeues")])
-def test_released_templates_take_old_and_new_keys_and_refuse_restarts(capsys, project, names):
+def test_restarts_are_refused_if_the_users_template_drops_them(capsys, project):
     for folder in ("parts", "slurm"):
-        (project / "old" / folder).mkdir(parents=True)
-    (project / "old/slurm/train.sbatch.j2").write_text("{{ nodes + spares }} {{ most_restarts }}")
-    old = ["--jobs", "old", "--site", str(JOBS / "sites/lumi.toml")]
-    keys = PROGRAM + "{} = 2\n{} = 7".format(*names)
-    assert printed(capsys, keys, *old).out == "3 7\n"
+        (project / "own" / folder).mkdir(parents=True)
+    (project / "own/slurm/train.sbatch.j2").write_text("{{ nodes + spare_nodes }}")
+    own = ["--jobs", "own", "--site", str(JOBS / "sites/lumi.toml")]
+    keys = PROGRAM + "spare_nodes = 2"
+    assert printed(capsys, keys, *own).out == "3\n"
     with pytest.raises(UsageError, match="max_restarts=1: .* copy the templates from mpitrain"):
-        printed(capsys, keys, *old, "--max-restarts=1")
+        printed(capsys, keys, *own, "--max-restarts=1")

@@ -112,8 +112,8 @@ BEYOND = {  # the command, the file, and the cause
     "deep TOML": (SUBMIT, f"{JOB}program = {'[' * 5000}{']' * 5000}", "more than 16 deep"),
     "TOML just too deep": (SUBMIT, f"{JOB}program = {'[' * 16}{']' * 16}", "more than 16 deep"),
     "dotted key": (SUBMIT, "a." * 400_000 + "a = 1", "more than 16 deep"),
-    "decimal": (SUBMIT, f"{JOB}spares = {'9' * 5000}", "more than 100 digits"),
-    "hexadecimal": (SUBMIT, f"{JOB}spares = 0x{'f' * 5000}", "more than 100 digits"),
+    "decimal": (SUBMIT, f"{JOB}nodes = {'9' * 5000}", "more than 100 digits"),
+    "hexadecimal": (SUBMIT, f"{JOB}nodes = 0x{'f' * 5000}", "more than 100 digits"),
     "time": (SUBMIT, f"{JOB}program = []\ntime = '{'9' * 5000}'", "give a minute or more"),
     "long line": (SUBMIT, "x" * 50_000 + "\n", "at line 1"),
     "long TOML": (SUBMIT, "x" * 5_000_000, "limit of 1 MiB"),
@@ -155,7 +155,7 @@ def test_letters_of_an_older_encoding_are_refused_where_they_matter(tmp_path):
     [
         ("name = \u201ca\u201d", "'name = \u201ca\u201d'; write straight quotes"),
         ("name =\u00a0'a'", "write plain spaces"),
-        ("name = 'a'\nmost_restarts = '3'", "most_restarts='3' is not of type int; give a whole"),
+        ("name = 'a'\nmax_requeues = '3'", "max_requeues='3' is not of type int; give a whole"),
     ],
 )
 def test_a_line_that_toml_does_not_know_is_shown_with_the_remedy(tmp_path, line, said):
