@@ -18,6 +18,8 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from mpitrain.utils import processes
+
 T = TypeVar("T")
 Mask = frozenset[int]
 POLICIES = ("true", "close", "spread", "primary", "master")  # of OMP_PROC_BIND
@@ -116,7 +118,7 @@ def _launcher_mask(rank_variable: str) -> Mask | None:
     pid = os.getppid()
     with contextlib.suppress(OSError):
         while f"\0{rank_variable}=".encode() in b"\0" + Path(f"/proc/{pid}/environ").read_bytes():
-            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+            pid = processes.read_stat(pid).parent
         return frozenset(os.sched_getaffinity(pid))
     return None
 

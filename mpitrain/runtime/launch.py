@@ -27,7 +27,7 @@ from mpitrain.runtime import (
     transport_defaults,
 )
 from mpitrain.runtime.preemption import outcome
-from mpitrain.utils import accelerators, rdma, shared_memory
+from mpitrain.utils import accelerators, processes, rdma, shared_memory
 from mpitrain.utils.user_code import warn
 
 # launcher: the variables of rank, size, rank on this node, ranks on this node; first match wins,
@@ -611,12 +611,12 @@ def _descends_from_rank(variables):
     """
     names = "RANK", "WORLD_SIZE", "LOCAL_RANK", "TORCHELASTIC_RUN_ID"
     place = {os.fsencode(f"{name}={variables[name]}") for name in names if name in variables}
-    parent = Path("/proc", str(os.getppid()))
+    pid = os.getppid()
     with contextlib.suppress(OSError):
-        while place <= set((parent / "environ").read_bytes().split(b"\0")):
-            if (parent / "exe").readlink().name.startswith("python"):
+        while place <= set(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")):
+            if Path(f"/proc/{pid}/exe").readlink().name.startswith("python"):
                 return True
-            parent = Path("/proc", (parent / "stat").read_text().rpartition(")")[2].split()[1])
+            pid = processes.read_stat(pid).parent
     return False
 
 

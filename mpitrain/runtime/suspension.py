@@ -7,7 +7,8 @@ so a helper process stops the rank and its workers for as long as any ancestor i
 import os
 import signal
 import time
-from pathlib import Path
+
+from mpitrain.utils import processes
 
 PERIOD = 0.1  # seconds
 
@@ -31,17 +32,17 @@ def follow_ancestors() -> None:
 
 def _follow(rank: int) -> None:
     is_stopped = False
-    while (states := _states(rank)) and states[0] != b"Z":
-        if is_stopped != (b"T" in states[1:]):
+    while (states := _states(rank)) and states[0] != "Z":
+        if is_stopped != ("T" in states[1:]):
             is_stopped = not is_stopped
             os.killpg(rank, signal.SIGSTOP if is_stopped else signal.SIGCONT)
         time.sleep(PERIOD)
 
 
-def _states(pid: int) -> list[bytes]:
+def _states(pid: int) -> list[str]:
     """Return the states of a process and of its ancestors, as far as they can be read."""
     try:
-        state, parent, *_ = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        stat = processes.read_stat(pid)
     except OSError:
         return []
-    return [state, *_states(int(parent))]
+    return [stat.state, *_states(stat.parent)]

@@ -15,7 +15,7 @@ from mpitrain.checkpoint.format.layout import SHARED_RUN, file_name, step_of
 from mpitrain.checkpoint.storage import aside, fence, files
 from mpitrain.checkpoint.storage.history import History
 from mpitrain.errors import SaveFailed, UsageError
-from mpitrain.utils import filesystem
+from mpitrain.utils import filesystem, processes
 from mpitrain.utils.log import get_logger
 
 LOG = get_logger("mpitrain.checkpoint")
@@ -153,8 +153,8 @@ class Directory:
             if host != socket.gethostname() or not owner.isdigit():
                 return age > FOREIGN_STALE
             os.kill(int(owner), 0)
-            with contextlib.suppress(OSError), open(f"/proc/{owner}/stat") as file:
-                return file.read().rpartition(")")[2].split()[0] == "Z"  # dead, not waited for
+            with contextlib.suppress(OSError):
+                return processes.read_stat(int(owner)).state == "Z"  # dead, not waited for
         except FileNotFoundError:
             return False
         except ProcessLookupError:

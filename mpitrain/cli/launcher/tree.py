@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from mpitrain.runtime import cleanup
-from mpitrain.utils import run_clock
+from mpitrain.utils import processes, run_clock
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
@@ -57,9 +57,8 @@ def gone(launch_id, seconds):
 def exit_status(pid):
     """Return (signal, code) of a process that is about to be gone, or None if it is not known."""
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        status = int(fields[49])  # proc(5): exit_code, as waitpid would return it
-    except (OSError, IndexError):
+        status = processes.read_stat(pid).wait_status
+    except OSError:
         return None
     return (status & 0x7F, status >> 8) if status else None
 
@@ -67,8 +66,8 @@ def exit_status(pid):
 def is_stopped(pid):
     """Say whether a signal has stopped the process. A debugger's stop does not count."""
     try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"T"
-    except (OSError, IndexError):
+        return processes.read_stat(pid).state == "T"
+    except OSError:
         return False
 
 

@@ -22,7 +22,7 @@ import mmap
 import os
 import struct
 
-from mpitrain.utils import filesystem
+from mpitrain.utils import filesystem, processes
 from mpitrain.utils.node_state import make_private, page_directory, token_of  # noqa: F401
 
 SIZE = 16384  # bytes of a page: ten lanes, and the last calls of each
@@ -139,8 +139,7 @@ def fate(page):
     if not page.get("processes") or page["processes"] != process_space():
         return ""
     try:
-        with open(f"/proc/{page['pid']}/stat") as file:
-            state = file.read().rpartition(")")[2].split()[0]
+        state = processes.read_stat(page["pid"]).state
     except OSError:
         return "gone"
     return {"Z": "gone", "X": "gone", "T": "stopped", "t": "stopped"}.get(state, "")
