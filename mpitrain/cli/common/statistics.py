@@ -2,20 +2,15 @@
 
 from math import comb
 from statistics import median as median
-
-
-def quantile(values, part):
-    """Return the value below which `part` of the sorted `values` lie, between neighbours linear."""
-    place = part * (len(values) - 1)
-    low = int(place)
-    high = min(low + 1, len(values) - 1)
-    return values[low] + (values[high] - values[low]) * (place - low)
+from statistics import quantiles
 
 
 def quartiles(values):
     """Return (lower, upper): half of `values` lie between."""
-    ordered = sorted(values)
-    return quantile(ordered, 0.25), quantile(ordered, 0.75)
+    if len(values) == 1:  # which `quantiles` refuses before Python 3.13
+        return values[0], values[0]
+    lower, _, upper = quantiles(values, method="inclusive")
+    return lower, upper
 
 
 def interval(values, level=0.95):
