@@ -1,10 +1,8 @@
 """Reads the file or folder of --data as one text, and reports which files were skipped.
 
 Of a folder, the text files below it are read, by name: nothing hidden, no pictures or archives, and
-nothing twice, whichever links lead to it. Texts come as UTF-8 with lines that end in "\\n", however
-they were saved, and JSON Lines gives its field "text". What an older encoding meant is not guessed:
-without --encoding its bytes are taken as they are, like those of a binary file that is named, and
-the first line says so.
+nothing twice, whichever links lead to it. Files are UTF-8, or else all in the --encoding. Texts
+come as UTF-8 with lines that end in "\\n", and JSON Lines gives its field "text".
 """
 
 from __future__ import annotations
@@ -18,7 +16,6 @@ from mpitrain.errors import UsageError
 from mpitrain.utils import textfile, training_text
 
 SHOWN = 3  # file names per reason in the summary
-MAX_NOTES = 6  # in the summary; one with a line number is new for every file
 
 
 class Corpus(NamedTuple):
@@ -28,69 +25,45 @@ class Corpus(NamedTuple):
     summary: str
 
 
-def read_text(path: str, encoding: str = "", strict: bool = False) -> Corpus:
-    """Return the Corpus of a file or folder. Raises UsageError; if `strict`, for bad UTF-8 too."""
+def read_text(path: str, encoding: str = "") -> Corpus:
+    """Return the Corpus of a file or folder. Raises UsageError."""
     _check(path, encoding)
-    folder, notes, texts = os.path.isdir(path), Notes(), []
-    for file in _files(path, notes) if folder else [path]:
-        why = _why_unreadable(file)
-        if why and not folder:
-            raise UsageError(
-                f"--data {path!r}: {why}; give a file or folder that every rank can read"
-            )
-        data = b"" if why else Path(file).read_bytes()
-        try:
-            text, note = training_text.extract(data, file, encoding, strict)
-        except training_text.NoText as error:
-            if not folder:
-                raise
-            text, note, why = None, "", str(error.__cause__)
-        if text is None and not folder:
-            if strict:
-                raise UsageError(f"--data {path!r} {training_text.NOT_TEXT}")
-            text, note = data, "no text, taken byte for byte"
-        if note and text:
-            notes.note(note, file)
-        if why or not text:
-            notes.skip(why or ("empty" if text == b"" else "no text"), file)
-        else:
-            texts.append(text)
+    notes = Notes()
+    if os.path.isdir(path):
+        texts = [_read_or_skip(file, encoding, notes) for file in list_files(path, notes)]
+    elif why := why_unreadable(path):
+        raise UsageError(f"--data {path!r}: {why}; give a file or folder that every rank can read")
+    else:
+        texts = [_read(path, encoding, notes, strict=True)]
+    texts = [text for text in texts if text]
     summary = textfile.plain(f"{path}: {len(texts)} file{'s' * (len(texts) != 1)} read{notes}")
     if not texts:
         raise UsageError(f"--data {summary}; give a file or folder with text in it")
     return Corpus(b"\n".join(texts), summary)
 
 
-def read_bytes(path: str) -> bytes:
-    """Return every byte of a file, or of all files below a folder, linked folders aside.
-
-    A run whose checkpoints hold the digest of these bytes resumes with them.
-    """
-    files = [Path(path)]
-    if Path(path).is_dir():
-        files = sorted(Path(folder, name) for folder, _, names in os.walk(path) for name in names)
-    return b"\n".join(file.read_bytes() for file in files if not _why_unreadable(str(file)))
-
-
-def read_unparsed(path: str, encoding: str) -> bytes:
-    """Return the text as release 897b5fa read it, JSON Lines with its syntax, for its runs."""
-    _check(path, encoding)
-    files = _files(path, Notes()) if os.path.isdir(path) else [path]
-    contents = (Path(file).read_bytes() for file in files if not _why_unreadable(file))
-    return b"\n".join(filter(None, (_unparsed_text(data, encoding) for data in contents)))
-
-
-def _unparsed_text(data: bytes, encoding: str) -> bytes:
-    """Frozen: checkpoints hold the digest of its results."""
-    if not textfile.encoding_of(data) and data.count(0) <= len(data) // 100:
-        data = data.replace(b"\0", b"")
-    text = textfile.decode(data) or ""
-    known = text.encode(errors="surrogateescape")
-    if len(known) - len(known.translate(None, training_text.CONTROLS)) > len(known) // 100:
+def _read_or_skip(file: str, encoding: str, notes: Notes) -> bytes:
+    """Return the text of a file in a folder, or b"" if it has none."""
+    if why := why_unreadable(file):
+        notes.skip(why, file)
         return b""
-    if not encoding or known == text.encode(errors="ignore"):
-        return known
-    return data.decode(encoding, "replace").replace("\r\n", "\n").replace("\r", "\n").encode()
+    try:
+        return _read(file, encoding, notes, strict=False)
+    except training_text.NoText as error:
+        notes.skip(str(error.__cause__), file)
+        return b""
+
+
+def _read(file: str, encoding: str, notes: Notes, strict: bool) -> bytes:
+    text, note = training_text.extract(Path(file).read_bytes(), file, encoding, strict)
+    if text is None:
+        notes.skip(f"not text in {encoding or 'UTF-8'}", file)
+        notes.note(f"if that is text, {training_text.REMEDY}", file)
+    elif not text:
+        notes.skip("empty", file)
+    elif note:
+        notes.note(note, file)
+    return text or b""
 
 
 class Notes:
@@ -114,8 +87,6 @@ class Notes:
         ]
         count = sum(map(len, self._skipped.values()))
         notes = [f"; {_format_names(names)}: {what}" for what, names in self._notes.items()]
-        if len(notes) > MAX_NOTES:
-            notes[MAX_NOTES:] = [f"; and {len(notes) - MAX_NOTES} more notes"]
         return (f", {count} left out: {', '.join(kinds)}" if count else "") + "".join(notes)
 
 
@@ -132,7 +103,7 @@ def _check(path: str, encoding: str) -> None:
     training_text.check_encoding(encoding)
 
 
-def _files(path: str, notes: Notes) -> list[str]:
+def list_files(path: str, notes: Notes) -> list[str]:
     """Return the files below a folder, by name."""
     seen = {_identity(path)}
 
@@ -164,7 +135,7 @@ def _identity(path: str) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-def _why_unreadable(path: str) -> str:
+def why_unreadable(path: str) -> str:
     """Return why `path` cannot be read, '' if it can."""
     try:
         mode = os.stat(path).st_mode

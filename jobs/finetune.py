@@ -25,16 +25,18 @@ from mpitrain.errors import CheckpointError, Mismatch, UsageError
 from mpitrain.transformers import train
 from mpitrain.utils.filesystem import replace_file
 from mpitrain.utils.traffic import megabytes
+from stored_text import find_text
 from text import digest, language_reference
 
 HELD_OUT_BLOCKS = 256  # the last tenth of the text is held out, but no more than this
+RUN_FILE = "finetune.json"  # in --out: the settings that a resume must repeat
 
 
 def main(argv: list[str] | None = None) -> None:
     """Load, train, evaluate and write the model."""
     options = parse_options(argv)
     method = parse_method(options)
-    text = load_text(options.data, options.encoding)
+    text = load_text(options)
     args = training_arguments(options)
     say = print if args.process_index == 0 else lambda *_: None
     say(text.summary)
@@ -71,7 +73,7 @@ def parse_options(argv: list[str] | None) -> argparse.Namespace:
     add = parser.add_argument
     add("model", help="a causal language model: its name on the Hugging Face Hub, or a folder")
     add("--data", help="a text or JSONL file, or a folder (default: Python's language reference)")
-    add("--encoding", default="", help="of files that are not UTF-8, such as cp1252")
+    add("--encoding", default="", help="of all files of --data, such as cp1252 (default: UTF-8)")
     add("--out", default="runs/finetune", help="for checkpoints and the model (%(default)s)")
     add("--compressor", help="such as int8")
     add("--synchronizer", help="such as lean_diloco or 'lean_diloco(overlap=True)'")
@@ -144,11 +146,14 @@ def sharding(options: argparse.Namespace) -> dict[str, Any]:
     return {"fsdp": True, "fsdp_config": {"version": 2}, "parallelism_config": layout}
 
 
-def load_text(path: str | None, encoding: str) -> Corpus:
+def load_text(options: argparse.Namespace) -> Corpus:
     """Return the text of --data, which is valid UTF-8."""
-    if path is None:
+    if options.data is None:
         return Corpus(language_reference(), "no --data: using Python's language reference")
-    return read_text(path, encoding, strict=True)
+    saved = saved_run(options)
+    if saved and (text := find_text(options.data, options.encoding, saved.get("text"))):
+        return text
+    return read_text(options.data, options.encoding)
 
 
 def load_model(name: str, context: int) -> tuple[Any, Any]:
@@ -187,16 +192,23 @@ def split(tokens: list[int], context: int, batch: int) -> tuple[Any, Any]:
     return blocks[:cut], blocks[cut:]
 
 
+def saved_run(options: argparse.Namespace) -> dict[str, object]:
+    """Return the settings of the run whose checkpoints are in --out; empty if there is none."""
+    path = Path(options.out, RUN_FILE)
+    if path.exists() and any(path.parent.glob("checkpoint-*")):
+        return json.loads(path.read_bytes())
+    return {}
+
+
 def check_same_run(options: argparse.Namespace, text: bytes, write: bool) -> None:
     """Refuse to resume another run. The batch may change, as it must on other numbers of ranks."""
-    path, folder = Path(options.out, "finetune.json"), Path(options.model)
+    path, folder = Path(options.out, RUN_FILE), Path(options.model)
     model = str(folder.resolve()) if folder.is_dir() else options.model
     run = {"model": model, "text": digest(text)}
     for name in ("context", "lr", "compressor", "synchronizer"):
         run[f"--{name}"] = getattr(options, name)
     run["sharding"] = "FSDP2" if options.shard > 1 else None  # Trainer's files differ
-    if path.exists() and any(path.parent.glob("checkpoint-*")):
-        saved = json.loads(path.read_bytes())
+    if saved := saved_run(options):
         for name, value in run.items():
             if saved.get(name) != value:
                 raise Mismatch(

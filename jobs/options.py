@@ -37,8 +37,8 @@ def parser():
     add = options.add_argument
     add("--data", default="", metavar="PATH", help="a text or JSON Lines file, or a folder; "
         "default: the language reference inside this Python")
-    add("--encoding", default="", help="encoding of files that are not UTF-8, such as cp1252; "
-        "default: use their bytes")
+    add("--encoding", default="", help="encoding of all files of --data, such as cp1252 or "
+        "utf-16; default: UTF-8")
     add("--out", default="", metavar="DIR", help="directory for checkpoints and metrics.jsonl; "
         "resumes if it holds a checkpoint; default: a new one in runs/")
     add("--fresh", action="store_true", help="refuse an --out that holds checkpoints")

@@ -27,10 +27,11 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, default_collate
 
 import mpitrain as mt
-from corpus import read_bytes, read_text, read_unparsed
+from corpus import read_text
 from model import GPT
 from mpitrain import trace
 from options import command_line, method_options, options
+from stored_text import find_text
 from text import bigram_bits, digest, evaluated, language_reference, split
 
 
@@ -237,10 +238,10 @@ def text_of(checkpoints, new, args, comm):
     except mt.errors.UsageError as error:  # an earlier release may have accepted it
         problem = error
     if problem:
-        text = last and args.data and read_as_before(args.data, args.encoding, saved.get("text"))
-        told = f"{args.data}: read as at the start of this run"
-        if not text:
+        found = last and args.data and find_text(args.data, args.encoding, saved.get("text"))
+        if not found:
             raise problem
+        text, told = found
     check_same_text(text, args, comm)
     return text, told
 
@@ -250,14 +251,6 @@ def check_same_text(text, args, comm):
     if len(set(comm.all_gather_object(digest(text)))) > 1:
         raise mt.errors.Disagreement(f"--data {args.data!r} is not the same text on every rank; "
                                      "give a file or folder that all nodes share")
-
-
-def read_as_before(path, encoding, wanted):
-    """Return the text with the digest `wanted` that an earlier release made of `path`, or None."""
-    for read in (lambda: read_unparsed(path, encoding), lambda: read_bytes(path)):
-        if digest(text := read()) == wanted:
-            return text
-    return None
 
 
 def tokens(args, comm):

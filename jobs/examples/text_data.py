@@ -17,9 +17,11 @@ def load_lines() -> Dataset:
     )
     file = parser.parse_args().file
     try:
-        text = Path(file).read_text("utf-8") if file else topics["objects"]
+        text = Path(file).read_text("utf-8-sig") if file else topics["objects"]
     except (OSError, UnicodeError) as error:
         parser.error(f"cannot read {file!r} as UTF-8 text: {error}")
+    if "\0" in text:
+        parser.error(f"{file!r} has NUL bytes, as in UTF-16; save it as UTF-8")
     lines = [line for line in text.splitlines() if line.strip()]
     if not lines:
         parser.error(f"{file!r} has no text; write one sample per line")

@@ -47,13 +47,13 @@ def read(path):
     """Return the Measured in the file `path`; raises UsageError naming what is wrong with it."""
     filesystem.revalidate(path)
     try:
-        written = textfile.plain(textfile.read(path, MAX_BYTES))
+        written = textfile.read(path, MAX_BYTES)
         if not written.strip():
             raise ValueError("the file is empty")
-        return measured(textfile.parse(json.loads, written), TABLE)
+        return measured(json.loads(written), TABLE)
     except OSError as error:
         reason = error.strerror
-    except ValueError as error:
+    except (ValueError, OverflowError, RecursionError) as error:
         reason = textfile.shorten(str(error))
     raise UsageError(f"measured table {str(path)!r}: {reason}; run `mpitrain tune` again, remove "
                      "the file, or set MPITRAIN_TABLE=none")

@@ -36,6 +36,6 @@ def write_model(folder):
 
 def arguments(folder):
     """Write the model and the text into `folder`; return arguments of finetune.py that use them."""
-    (folder / "text.txt").write_text(TEXT.replace("\n", "\r\n"), "utf-16", newline="")
+    (folder / "text.txt").write_text(TEXT.replace("\n", "\r\n"), "utf-8-sig", newline="")
     model = write_model(folder / "tiny")
     return [str(model), f"--data={folder / 'text.txt'}", "--context=16", "--lr=0.01"]

@@ -230,8 +230,7 @@ def _read_text(path: str, encoding: str) -> str:
         text, _ = training_text.extract(Path(path).read_bytes(), path, encoding, strict=True)
     except OSError as error:
         raise UsageError(f"--data={path!r}: {error.strerror}") from None
-    if text is None:
-        raise UsageError(f"--data={path!r} {training_text.NOT_TEXT}")
+    assert text is not None
     return text.decode()
 
 

@@ -99,9 +99,9 @@ def factor(collective, size):
 def baseline(path):
     """Return {(nbytes, name): seconds} of an earlier --format json, in the file `path`."""
     try:
-        rows = textfile.parse(json.loads, textfile.read(path))["rows"]
+        rows = json.loads(textfile.read(path))["rows"]
         return {(row["nbytes"], row["name"]): row["seconds"] for row in rows}
-    except (OSError, ValueError, KeyError, TypeError) as error:
+    except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise UsageError(f"--baseline={path!r} is not what --format json prints: {error}") from None
 
 

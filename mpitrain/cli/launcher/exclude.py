@@ -1,6 +1,7 @@
 """`--exclude FILE`: the nodes to avoid, written by `mpitrain preflight`, the launcher or by hand.
 
-The file has one name per line, such as node7 or node[12-15], and comments after #.
+The file has one name per line, such as node7 or node[12-15], and comments after #. It may also
+have a heading, and several names in a line.
 """
 
 import os
@@ -12,9 +13,8 @@ from mpitrain.errors import UsageError
 from mpitrain.utils import filesystem, textfile
 
 NODE = re.compile(r"[A-Za-z0-9][\w.-]*(\[[\d,-]+\][\w.-]*)*(?<![.-])")
-# words that mark a line as a sentence, not a list of names
-SMALL_WORDS = {"and", "are", "for", "from", "has", "have", "in", "is", "node", "nodes", "not"}
-SMALL_WORDS |= {"of", "on", "or", "the", "these", "this", "to", "was", "were", "with"}
+# A name without a digit, and only a space from its neighbour: this may as well be a sentence.
+WORDS = re.compile(r"(?<!\S)[A-Za-z]+ +\w|\w +[A-Za-z]+(?!\S)")
 HEADINGS = ("nodes", "node", "hostnames", "hostname", "hosts", "host", "nodelist")  # sinfo's, too
 
 
@@ -32,12 +32,12 @@ def read(path: str | None) -> list[str]:
     nodes: list[str] = []
     heading: list[str] = []
     for number, line in enumerate(text.split("\n"), 1):
-        names = re.findall(r"(?:\[[^\]]*\]|[^\s,;\"'\[])+", line.partition("#")[0])
+        entry = line.partition("#")[0]
+        names = re.findall(r"(?:\[[^\]]*\]|[^\s,;\"'\[])+", entry)
         if not nodes and len(names) == 1 and names[0].rstrip(":").lower() in HEADINGS:
             heading = names
             continue
-        invalid = next((name for name in names if not NODE.fullmatch(name)), None)
-        if invalid or (len(names) > 1 and any(name.lower() in SMALL_WORDS for name in names)):
+        if WORDS.search(entry) or not all(map(NODE.fullmatch, names)):
             raise UsageError(
                 f"--exclude={path!r}, line {number}: {line.strip()!r} does not name "
                 "nodes; give one name per line, and begin a note with #"

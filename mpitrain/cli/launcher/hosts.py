@@ -7,7 +7,9 @@ from mpitrain.errors import UsageError
 from mpitrain.utils import textfile
 
 Hosts = dict[str, int]  # name: slots, in the order given
-_ENTRY = re.compile(r"(\w[\w.@-]*)(?:(?::|\s+slots\s*=\s*)([0-9]+))?(?:\s+max[-_]slots=[0-9]+)?")
+_ENTRY = re.compile(
+    r"(\w[\w.@-]*)(?:(?::|\s+slots\s*=\s*)([0-9]{1,9}))?(?:\s+max[-_]slots=[0-9]+)?"
+)
 
 
 def parse(text: str) -> Hosts:
@@ -35,8 +37,6 @@ def _collect(entries: list[tuple[str, str]], notation: str) -> Hosts:
     hosts: Hosts = {}
     for where, entry in entries:
         match = _ENTRY.fullmatch(entry.strip())
-        if match and len(match[2] or "") > textfile.MAX_DIGITS:
-            raise UsageError(f"{where}: {textfile.TOO_LONG}; give {notation}")
         if not match or int(match[2] or 1) < 1:
             raise UsageError(
                 f"{where}: {entry.strip()!r} is not a host with at least one slot; give {notation}"

@@ -127,16 +127,14 @@ def _layers(text):
                 f"{row.where}: {max(seconds):g} s is beyond the limit of "
                 f"{MAX_SECONDS} s; give the times in seconds"
             )
-    labels = [row.cells["name"] for row in rows]
-    count = csv_reader.without_total(labels, numbers)
     layers = tuple(
-        Layer(label, int(nbytes), *seconds)
-        for label, (nbytes, *seconds) in zip(labels[:count], numbers[:count], strict=True)
+        Layer(row.cells.get("name", ""), int(nbytes), *seconds)
+        for row, (nbytes, *seconds) in zip(rows, numbers, strict=True)
     )
     if not any(layer.nbytes for layer in layers):
         raise UsageError("no layer has a gradient")
     if (total := sum(float(layer.nbytes) for layer in layers)) > MAX_NBYTES:
-        largest = max(range(count), key=lambda index: layers[index].nbytes)
+        largest = max(range(len(layers)), key=lambda index: layers[index].nbytes)
         raise UsageError(
             f"the layers have {total:g} bytes, beyond the limit of "
             f"{MAX_NBYTES >> 30} GiB; check nbytes={rows[largest].cells['nbytes']!r} "

@@ -1,11 +1,10 @@
-"""Read a TOML file in any common encoding. `plan` defines its keys."""
+"""Reads a TOML file. `plan` defines its keys."""
 
 import contextlib
 import importlib
 import re
-from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from mpitrain import config
 from mpitrain.cli.submit.render import REMEDY
@@ -14,11 +13,6 @@ from mpitrain.utils import resources, textfile
 
 EXAMPLE = "jobs/train_text.toml"
 MAX_BYTES = 1 << 20
-# typographic characters that word processors substitute, and their remedies
-TYPESET = dict.fromkeys("\u201c\u201d\u201e\u2018\u2019", "straight quotes")
-TYPESET |= {"\u00a0": "plain spaces", "\u2013": "a plain minus", "\u2014": "a plain minus"}
-_KEY = r"""(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"""
-_LONG_KEY = re.compile(rf"(?:\.[ \t]*{_KEY}[ \t]*){{64}}")  # takes the parser quadratic time
 
 
 class _Float(float):
@@ -43,18 +37,11 @@ def read(path: str | Path) -> dict[str, Any]:
     """Return the table in the file; raises UsageError naming the line and what is wrong with it."""
     tomllib = _parser()
     text = _read_text(path)
-    loads = partial(tomllib.loads, parse_float=_Float)
     try:
-        if _LONG_KEY.search(text):
-            raise textfile.BeyondLimit(textfile.TOO_DEEP)
-        table: dict[str, Any] = textfile.parse(loads, text)
-    except textfile.BeyondLimit as error:
-        raise UsageError(f"{path}: {error}; give a configuration such as {EXAMPLE}") from None
-    except tomllib.TOMLDecodeError as error:
-        _refuse_syntax(path, text, error)
-    has_older_encoding_in_value = repr(loads(textfile.plain(text))) != repr(table)
-    if has_older_encoding_in_value:
-        _refuse_older_encoding(path, text)
+        table: dict[str, Any] = tomllib.loads(text, parse_float=_Float)
+    except (ValueError, RecursionError) as error:
+        line = _quote_line(text, error)
+        raise UsageError(f"{path}: {error}{line}; write TOML as in {EXAMPLE}") from None
     return table
 
 
@@ -72,25 +59,10 @@ def _read_text(path: str | Path) -> str:
         ) from None
 
 
-def _refuse_syntax(path: str | Path, text: str, error: Exception) -> NoReturn:
-    """Raise the parser's `error` as a UsageError, with the line and a remedy where known."""
-    message = f"{path}: {error}"
-    if position := re.search(r"at line (\d+)", str(error)):
-        number = position[1]
-        line = text.split("\n")[int(number) - 1].strip()
-        if textfile.plain(line) != line:
-            textfile.refuse(line, f"{path}, line {number}")
-        if line:
-            message += f": {line!r}"
-        remedies = [remedy for mark, remedy in TYPESET.items() if mark in line]
-        if remedies:
-            message += f"; write {remedies[0]}"
-    raise UsageError(message) from None
-
-
-def _refuse_older_encoding(path: str | Path, text: str) -> None:
-    """Raise UsageError for the first line, not a comment, with letters of an older encoding."""
-    for number, line in enumerate(text.split("\n"), 1):
-        is_comment = line.lstrip().startswith("#")
-        if textfile.plain(line) != line and not is_comment:
-            textfile.refuse(line, f"{path}, line {number}")
+def _quote_line(text: str, error: Exception) -> str:
+    """Return the line that `error` names, with escapes that reveal a word processor's quotes."""
+    position = re.search(r"at line (\d+)", str(error))
+    if not position:
+        return ""
+    line = text.split("\n")[int(position[1]) - 1]
+    return f": {line.strip()!a}"

@@ -41,7 +41,7 @@ def test_a_wrong_hostfile_is_named(tmp_path, text, said):
 
 
 def test_an_endless_number_of_slots_is_refused():
-    with pytest.raises(UsageError, match="more than 100 digits"):
+    with pytest.raises(UsageError, match="is not a host with at least one slot"):
         hosts.parse("a:" + "9" * 5000)
 
 

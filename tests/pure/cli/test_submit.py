@@ -224,7 +224,7 @@ def test_a_wrong_configuration_is_one_line(tmp_path, text, said):
 def test_templates_of_ones_own_may_be_saved_anywhere_and_a_wrong_one_is_named(project, capsys):
     shutil.copytree(JOBS, project / "own", ignore=shutil.ignore_patterns("__pycache__"))
     for path in (project / "own").rglob("*.j2"):
-        path.write_bytes(path.read_text().replace("\n", "\r\n").encode("utf-16"))
+        path.write_bytes(path.read_text().replace("\n", "\r\n").encode("utf-8-sig"))
     ask = [*ASK[1:], "--site", "lumi", "--print", "--jobs", str(project / "own")]
     assert main(ask) == 0
     assert (

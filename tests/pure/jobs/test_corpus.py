@@ -15,7 +15,9 @@ from mpitrain.errors import UsageError
 sys.path.insert(0, str(Path(__file__).parents[3] / "jobs"))
 
 import mpitrain as mt
-from corpus import read_bytes, read_text  # noqa: E402
+from corpus import read_text  # noqa: E402
+from stored_text import find_text
+from text import digest
 
 TEXT = "Grüße, “€ 5”\nand a second line\n"
 CLEAN = TEXT.encode()
@@ -23,48 +25,19 @@ CLEAN = TEXT.encode()
 
 @pytest.mark.parametrize(
     "saved",
-    [
-        CLEAN,
-        codecs.BOM_UTF8 + CLEAN,
-        TEXT.encode("utf-16"),
-        TEXT.encode("utf-16-be"),
-        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-        TEXT.encode("utf-32"),
-        CLEAN.replace(b"\n", b"\r\n"),
-        CLEAN.replace(b"\n", b"\r"),
-    ],
-    ids=range(8),
+    [CLEAN, codecs.BOM_UTF8 + CLEAN, CLEAN.replace(b"\n", b"\r\n"), CLEAN.replace(b"\n", b"\r")],
+    ids=range(4),
 )
 def test_a_text_is_the_same_however_it_was_saved(tmp_path, saved):
     (tmp_path / "a.txt").write_bytes(saved)
     assert read_text(str(tmp_path / "a.txt")) == (CLEAN, f"{tmp_path}/a.txt: 1 file read")
 
 
-def test_a_zero_byte_that_an_export_has_left_makes_no_picture_of_a_text(tmp_path):
-    (tmp_path / "a.txt").write_bytes(9 * CLEAN + b"\0")
-    assert read_text(str(tmp_path)) == (9 * CLEAN, f"{tmp_path}: 1 file read")
-
-
-def test_an_older_encoding_is_named_or_told(tmp_path):
-    path = tmp_path / "a.txt"
-    path.write_bytes(TEXT.encode("cp1252"))
-    assert read_text(str(path), "cp1252").text == CLEAN
-    text, told = read_text(str(path))
-    assert text == TEXT.encode("cp1252")
-    assert told.endswith(
-        "1 file read; a.txt: in an older encoding than UTF-8, taken byte for "
-        "byte: name it with --encoding"
-    )
-    with pytest.raises(UsageError, match="encoding='ascii': .*a.txt' is in another one.* 0xfc.* 2"):
-        read_text(str(path), "ascii")
-    with pytest.raises(UsageError, match="encoding='latin': no such|encoding='wrong': no such"):
-        read_text(str(path), "wrong")
-
-
-def test_an_encoding_is_not_forced_on_files_that_have_one(tmp_path):
-    (tmp_path / "a").write_bytes(CLEAN)
-    (tmp_path / "b").write_bytes(TEXT.encode("cp1252"))
-    assert read_text(str(tmp_path), "cp1252").text == CLEAN + b"\n" + CLEAN
+def test_a_text_in_a_folder_is_not_skipped_for_its_encoding(tmp_path):
+    (tmp_path / "a.txt").write_bytes(CLEAN)
+    (tmp_path / "b.TXT").write_bytes(TEXT.encode("cp1252"))
+    with pytest.raises(UsageError, match="b.TXT' is not text in UTF-8: line 1.*--encoding cp1252"):
+        read_text(str(tmp_path))
 
 
 @pytest.fixture
@@ -103,7 +76,8 @@ def test_of_a_folder_every_text_is_read_and_the_rest_is_told(folder, monkeypatch
         "1 hidden (.git)",
         "1 linked twice (back)",
         "1 permission denied (locked)",
-        "2 no text (paper.pdf, picture.png)",
+        "2 not text in UTF-8 (paper.pdf, picture.png)",
+        "picture.png: if that is text, save it as UTF-8",
         "1 no such file or directory (gone)",
         "1 a pipe, which only one can read (pipe)",
         "1 empty (empty)",
@@ -117,10 +91,9 @@ def test_a_name_in_an_older_encoding_can_be_printed(tmp_path):
     assert read_text(str(tmp_path)).summary.encode().endswith(b"1 left out: 1 hidden (.gr??e)")
 
 
-def test_a_named_file_is_read_whatever_it_holds(tmp_path):
-    (tmp_path / "dna.bin").write_bytes(bytes(range(256)))
-    text, told = read_text(str(tmp_path / "dna.bin"))
-    assert text == bytes(range(256)) and told.endswith("; dna.bin: no text, taken byte for byte")
+def test_a_named_file_must_be_text_whatever_its_suffix(tmp_path):
+    with pytest.raises(UsageError, match="dna.bin' is not text"):
+        read_saved(tmp_path / "dna.bin", bytes(range(256)))
 
 
 @pytest.mark.parametrize(
@@ -131,7 +104,7 @@ def test_a_named_file_is_read_whatever_it_holds(tmp_path):
         ("bare", "0 files read"),
         ("pipe", "a pipe, which only one can read"),
         ("dangling", "no such file or directory"),
-        ("pictures", "1 no text"),
+        ("pictures", "1 not text"),
     ],
 )
 def test_data_that_cannot_be_read_is_refused_by_name(tmp_path, name, said):
@@ -146,10 +119,11 @@ def test_data_that_cannot_be_read_is_refused_by_name(tmp_path, name, said):
     assert "\n" not in str(refusal.value)
 
 
-def test_byte_for_byte_a_folder_is_every_file_in_it(folder):
+def test_a_run_on_every_byte_of_a_folder_finds_its_text(folder):
     kept = [path for path in sorted(folder.rglob("*")) if path.is_file()]
-    assert read_bytes(str(folder)) == b"\n".join(path.read_bytes() for path in kept)
-    assert b"ref" in read_bytes(str(folder)) and b"third" not in read_bytes(str(folder))
+    old = b"\n".join(path.read_bytes() for path in kept)
+    assert b"ref" in old and b"third" not in old
+    assert find_text(str(folder), "", digest(old)).text == old
 
 
 RUSSIAN, CHINESE = "Утром приносят газету.\n", "早上有人送来今天的报纸。\n"
@@ -162,7 +136,7 @@ def read_saved(path, data, *options):
     return read_text(str(path), *options)
 
 
-@pytest.mark.parametrize("name, encoding", [("a.jsonl", "utf-8-sig"), ("a.json", "utf-16")])
+@pytest.mark.parametrize("name, encoding", [("a.jsonl", "utf-8-sig"), ("a.json", "utf-8")])
 def test_json_lines_gives_its_text_field(tmp_path, name, encoding):
     assert read_saved(tmp_path / name, 2 * f"{RECORDS}\n".encode(encoding)).text == 2 * CLEAN
 
@@ -172,7 +146,7 @@ def test_json_lines_gives_its_text_field(tmp_path, name, encoding):
     [
         (RUSSIAN, "utf-16-le utf-16-be utf-32-le cp1251 cp866 iso2022_jp shift_jis"),
         (CHINESE, "utf-16-le utf-16-be gbk utf-7"),
-        ("Grüße\n", "cp500 mac_roman"),
+        ("Grüße\n", "cp500 mac_roman cp1252 utf-16 utf-8"),
     ],
     ids=range(3),
 )
@@ -187,14 +161,14 @@ def test_a_named_encoding_is_obeyed(tmp_path, text, encodings):
         (RECORDS.encode()[:-9], "", "line 2 is not JSON Lines"),
         (RECORDS.encode() + b'{"text": null}', "", "no string 'text' .* line 3"),
         (2 * b'{"prompt": "a"}\n', "", "no string 'text' .*'prompt'"),
-        (9 * CLEAN + b"\xc3", "cp1252", "line 19.*the rest is UTF-8"),
-        (CLEAN + TEXT.encode("cp1252"), "cp1252", "line 3.*the rest is UTF-8"),
         (POINTER, "", "Git LFS pointer"),
-        (200 * CLEAN + TEXT.encode("utf-16"), "", f"UTF-16 follows .* {200 * len(CLEAN)};"),
-        (CLEAN + RUSSIAN.encode("utf-16-le"), "", f"UTF-16 follows .* {len(CLEAN)};"),
-        (TEXT.encode("utf-16") + CLEAN, "", "UTF-8 follows utf-16"),
-        (TEXT.encode("utf-16")[:-1], "", "damaged: .* offset 62"),
-        (RUSSIAN.encode("utf-16-be"), "utf-16-le", "byte order"),
+        (CLEAN + b"caf\xe9", "", "line 3 has the invalid byte 0xe9; save it as UTF-8"),
+        (TEXT.encode("utf-16"), "", "line 1 has the invalid byte 0xff; .* utf-16"),
+        (RUSSIAN.encode("utf-16-le"), "", "line 1 has a NUL byte, as in UTF-16"),
+        (RUSSIAN.encode("utf-16-be"), "utf-16", "is not text in utf-16"),
+        (TEXT.encode("cp1252"), "ascii", "is not text in ascii: .* 0xfc"),
+        (CLEAN, "latin-1", "it is UTF-8, which --encoding='latin-1' would garble"),
+        (b"plain text.\n", "utf-16-le", "it is UTF-8, which"),
     ],
     ids=range(11),
 )
@@ -203,11 +177,9 @@ def test_a_file_that_would_be_garbled_is_refused_with_the_cause(tmp_path, data, 
         read_saved(tmp_path / "a.txt", data, encoding)
 
 
-def test_a_few_bad_bytes_are_located_and_not_blamed_on_the_encoding(tmp_path):
-    text, told = read_saved(tmp_path / "a.txt", CLEAN + b"caf\xe9")
-    assert text == CLEAN + b"caf\xe9" and "line 3" in told and "--encoding" not in told
-    with pytest.raises(UsageError, match="a.txt.*line 3"):
-        read_text(str(tmp_path), strict=True)
+def test_an_unknown_encoding_is_refused(tmp_path):
+    with pytest.raises(UsageError, match="encoding='wrong': no such encoding"):
+        read_saved(tmp_path / "a.txt", CLEAN, "wrong")
 
 
 def test_a_folder_is_read_without_pointers_and_records_that_have_no_text(tmp_path):
@@ -217,10 +189,28 @@ def test_a_folder_is_read_without_pointers_and_records_that_have_no_text(tmp_pat
     assert text == CLEAN and "2 left out: 1 Git LFS pointer" in told and "['loss']" in told
 
 
+@pytest.mark.parametrize("encoding", ["", "cp1252"])
+def test_a_run_of_release_0_5_finds_the_text_whose_encodings_it_guessed(tmp_path, encoding):
+    files = {
+        "a.txt": TEXT.encode("utf-16"),
+        "b.txt": TEXT.encode("utf-16-be"),
+        "c.jsonl": RECORDS.encode("utf-32"),
+        "d.txt": 9 * CLEAN + b"\0",
+        "e.txt": TEXT.encode("cp1252"),
+        "f.png": b"\x89PNG\0\0",
+        "g.txt": POINTER,
+    }
+    for name, data in files.items():
+        (tmp_path / name).write_bytes(data)
+    old = b"\n".join([CLEAN, CLEAN, CLEAN, 9 * CLEAN, CLEAN if encoding else files["e.txt"]])
+    assert find_text(str(tmp_path), encoding, digest(old)).text == old
+    assert find_text(str(tmp_path), encoding, digest(old + b".")) is None
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("index", [b'{"year": 1901}\n', b'{"text": "a"}\nrefused today\n'])
 def test_the_example_resumes_with_the_text_of_release_897b5fa(tmp_path, index):
-    from train_text import digest, text_of
+    from train_text import text_of
 
     (data := tmp_path / "data").mkdir()
     (data / "book.txt").write_bytes(b"caf\xe9\r\n" * 40)

@@ -10,7 +10,7 @@ import pytest
 
 from mpitrain.cli import main
 from mpitrain.cli.bench import report
-from mpitrain.cli.launcher import exclude
+from mpitrain.cli.launcher import exclude, hosts
 from mpitrain.cli.perfmodel import profiles
 from mpitrain.cli.submit import plan, toml
 from mpitrain.collectives import TABLE
@@ -21,13 +21,8 @@ from mpitrain.utils import textfile
 
 SAVED = {  # how an editor saves a text
     "byte-order mark": lambda text: codecs.BOM_UTF8 + text.encode(),
-    "UTF-16 of Windows": lambda text: codecs.BOM_UTF16_LE + text.encode("utf-16-le"),
-    "UTF-16, the other order": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
-    "UTF-16 without a mark": lambda text: text.encode("utf-16-le"),
-    "UTF-32": lambda text: text.encode("utf-32"),
     "lines of Windows": lambda text: text.replace("\n", "\r\n").encode(),
     "lines of old Macs": lambda text: text.replace("\n", "\r").encode(),
-    "an older encoding in a note": lambda text: text.encode("cp1252"),
     "empty lines": lambda text: ("\n \n" + text.replace("\n", "\n\n") + "\n\n").encode(),
 }
 RUN = '# für Köln\nname = "a"\nprogram = ["x.py", "--lr", "0.5"]\n\n[env]\nA = "1"\n'
@@ -55,6 +50,7 @@ READERS = {  # what users give us: its text, and who reads it
     "configuration": (RUN, lambda path: plan.made(plan.Run, toml.read(path), "run.toml")),
     "profile": (PROFILE, lambda path: profiles.read(str(path)).layers),
     "nodes to leave out": (NODES, lambda path: exclude.read(str(path))),
+    "hosts": ("# für Köln\na slots=2\nb:4\n", lambda path: hosts.read(str(path))),
     "measured table": (MEASURED, table.read),
     "baseline": (BASELINE, report.baseline),
 }
@@ -71,11 +67,16 @@ def test_however_it_was_saved_it_means_the_same(tmp_path, what, how):
 
 
 @pytest.mark.parametrize("what", READERS)
-def test_what_is_no_text_is_said_to_be_none(tmp_path, what):
-    path = tmp_path / "picture.txt"
-    path.write_bytes(bytes(range(256)) * 20)
-    with pytest.raises(UsageError, match="is not a text file"):
-        READERS[what][1](path)
+def test_another_encoding_is_refused_with_the_cause_and_the_remedy(tmp_path, what):
+    text, read = READERS[what]
+    for data, cause in (
+        (text.encode("utf-16"), "line 1 has the invalid byte 0xff"),
+        (text.encode("ascii", "ignore").decode().encode("utf-16-le"), "line 1 has a NUL byte"),
+        ("\n\n# Köln".encode("cp1252"), "line 3 has the invalid byte 0xf6"),
+    ):
+        (tmp_path / "a.txt").write_bytes(data)
+        with pytest.raises(UsageError, match=f"a.txt' is not UTF-8.*{cause}.*save it as UTF-8"):
+            read(tmp_path / "a.txt")
 
 
 @pytest.mark.parametrize("what", READERS)
@@ -109,16 +110,16 @@ def test_a_command_may_print_no_nodes_to_exclude():
 SUBMIT, STEP = "submit --site local --print", "simulate step --ranks 4 --profile"
 SIMULATE, JOB, HEAD = "simulate --table", 'name = "a"\n', "name,nbytes,forward,backward\n"
 BEYOND = {  # the command, the file, and the cause
-    "deep TOML": (SUBMIT, f"{JOB}program = {'[' * 5000}{']' * 5000}", "more than 16 deep"),
-    "TOML just too deep": (SUBMIT, f"{JOB}program = {'[' * 16}{']' * 16}", "more than 16 deep"),
-    "dotted key": (SUBMIT, "a." * 400_000 + "a = 1", "more than 16 deep"),
-    "decimal": (SUBMIT, f"{JOB}nodes = {'9' * 5000}", "more than 100 digits"),
-    "hexadecimal": (SUBMIT, f"{JOB}nodes = 0x{'f' * 5000}", "more than 100 digits"),
+    "deep TOML": (SUBMIT, f"{JOB}program = {'[' * 5000}{']' * 5000}", "write TOML as in"),
     "time": (SUBMIT, f"{JOB}program = []\ntime = '{'9' * 5000}'", "give a minute or more"),
     "long line": (SUBMIT, "x" * 50_000 + "\n", "at line 1"),
     "long TOML": (SUBMIT, "x" * 5_000_000, "limit of 1 MiB"),
-    "deep table": (SIMULATE, "[" * 5000 + "]" * 5000, "more than 16 deep"),
-    "number in a table": (SIMULATE, MEASURED.replace("0.0", "9" * 400), "more than 100 digits"),
+    "deep table": (SIMULATE, "[" * 5000 + "]" * 5000, "run `mpitrain tune` again"),
+    "number in a table": (
+        SIMULATE,
+        MEASURED.replace("0.0", "9" * 400),
+        "run `mpitrain tune` again",
+    ),
     "other JSON": (SIMULATE, json.dumps(["x"] * 50_000), "run `mpitrain tune` again"),
     "rows of a table": (
         SIMULATE,
@@ -143,18 +144,11 @@ def test_a_file_beyond_a_limit_is_refused_in_one_short_line(tmp_path, capsys, ca
     assert cause in line and len(line) < 700
 
 
-def test_letters_of_an_older_encoding_are_refused_where_they_matter(tmp_path):
-    path = tmp_path / "run.toml"
-    path.write_bytes('# für Köln\nname = "a" # für\nprogram = ["grün.py"]\n'.encode("cp1252"))
-    with pytest.raises(UsageError, match=r"run.toml, line [23]: .*save the file as UTF-8"):
-        toml.read(path)
-
-
 @pytest.mark.parametrize(
     "line, said",
     [
-        ("name = \u201ca\u201d", "'name = \u201ca\u201d'; write straight quotes"),
-        ("name =\u00a0'a'", "write plain spaces"),
+        ("name = \u201ca\u201d", r"'name = \\u201ca\\u201d'; write TOML"),
+        ("name =\u00a0'a'", r"line 2.*name =\\xa0"),
         ("name = 'a'\nmax_requeues = '3'", "max_requeues='3' is not of type int; give a whole"),
     ],
 )
@@ -179,16 +173,6 @@ def test_a_site_may_write_its_scheduler_in_capitals_and_a_wrong_one_is_named(tmp
 SHEETS = {  # the profile above as spreadsheets write it
     "semicolons": lambda text: text.replace(",", ";"),
     "tabs": lambda text: text.replace(",", "\t"),
-    "decimal commas": lambda text: text.replace(",", ";").replace(".", ","),
-    "thousands": lambda text: (
-        text.replace(",", ";")
-        .replace(".", ",")
-        .replace("1048576", "1.048.576")
-        .replace("2097152", "2.097.152")
-    ),
-    "thousands in quotes": lambda text: text.replace("1048576", '"1,048,576"').replace(
-        "2097152", '"2 097 152"'
-    ),
     "whole numbers with a point": lambda text: text.replace("76,", "76.0,"),
     "exponents": lambda text: text.replace("0.0012", "1.2E-3"),
     "spaces": lambda text: text.replace(",", " , "),
@@ -201,7 +185,6 @@ SHEETS = {  # the profile above as spreadsheets write it
         ",".join(line.split(",")[::-1]) for line in text.split("\n")
     ),
     "separators at the end": lambda text: text.replace("\n", ",\n") + ",,,,\n",
-    "a sum below": lambda text: text + "Total,3145728,0.0038,0.0067\n",
 }
 
 
@@ -217,12 +200,16 @@ def test_a_profile_from_a_spreadsheet_is_the_same_profile(tmp_path, how):
 @pytest.mark.parametrize(
     "row, said",
     [
-        ("a,1048576,0,0012,0,0020", "row 1, line 2 has 6 cells for 4 columns; separate"),
+        (
+            "a,1048576,0,0012,0,0020",
+            "row 1, line 2 has 6 cells for 4 columns; if a number has a comma",
+        ),
         ("a,,1,1", "row 1, line 2: nbytes='' is no number"),
         ("a,1.5,1,1", "nbytes='1.5': give whole bytes"),
         ("a,8,#DIV/0!,1", "forward='#DIV/0!' is no number"),
-        ('a,8,"1,234",1', "'1,234' may be 1.234 or 1234; write one of these"),
-        ('a,8,"0,5",1.5', "'0,5' and '1.5' have different decimal signs"),
+        ('a,8,"1,234",1', "forward='1,234' is no number; write it with a decimal point"),
+        ("a,1.048.576,1,1", "nbytes='1.048.576' is no number"),
+        ("a,8,1,2\nb,4,1,3\nGesamt,12,2,5", "row 3, line 4 is the sum of the rows above it"),
     ],
 )
 def test_a_cell_that_could_mean_something_else_is_refused(tmp_path, row, said):
@@ -254,7 +241,10 @@ def test_a_list_of_nodes_may_have_a_heading_notes_and_separators(tmp_path, text)
     assert exclude.read(str(tmp_path / "none")) == []
 
 
-def test_nodes_without_a_number_may_share_a_line(tmp_path):
+def test_nodes_without_a_number_may_share_a_line_unless_it_reads_as_a_sentence(tmp_path):
     path = tmp_path / "exclude"
-    path.write_text("alpha beta.site gamma\ngpu1 storage")
+    path.write_text("gpu1 is slow")
+    with pytest.raises(UsageError, match="give one name per line"):
+        exclude.read(str(path))
+    path.write_text("alpha, beta.site, gamma\ngpu1;storage")
     assert exclude.read(str(path)) == ["alpha", "beta.site", "gamma", "gpu1", "storage"]
