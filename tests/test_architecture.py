@@ -49,6 +49,7 @@ THIRD_PARTY = {
     "": {"numpy", "mpi4py", "torch", "h5py"},
     **dict.fromkeys(["__init__", "_pickles", "errors", "trace", "config", "start"], set()),
     **dict.fromkeys(["collectives", "runtime.preemption"], set()),
+    "runtime.preemption.exchange": {"numpy"},
     **dict.fromkeys(["runtime.launch", "cli.launcher"], {"mpi4py"}),
     **dict.fromkeys(["compressors", "gradients"], {"torch"}),
     "compressors.triton_kernels": {"triton"},

@@ -19,7 +19,7 @@ class Alone:
     local_size = 1
 
     def __init__(self):
-        self.control = SimpleNamespace(stop=False, save=False, ending=None)
+        self.control = SimpleNamespace(stop=False, reason=0, save=False, ending=None)
 
     def broadcast_object(self, o, root=0):
         """Return `o`."""

@@ -1,6 +1,6 @@
 """A Lightning strategy with compression, local steps, and a save before the time limit.
 
-It adapts `register_compression`, `register_synchronizer` and `StopMonitor`. The method's state and
+It adapts `register_compression`, `register_synchronizer` and `Ending`. The method's state and
 the ranks' random generators are stored under the key "mpitrain" of Lightning's own checkpoints.
 
 Lightning performs a resume itself, and calls the strategy on the way. In this order:
@@ -51,12 +51,13 @@ from mpitrain.checkpoint.experiment import (
 )
 from mpitrain.checkpoint.settings import summarize
 from mpitrain.checkpoint.storage import aside, fence
-from mpitrain.comm.stopping import StopMonitor
+from mpitrain.comm.stopping import begin_training
 from mpitrain.errors import NotInThisVersion, SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome, resumes
+from mpitrain.runtime.preemption.ending import Ending
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
@@ -205,7 +206,7 @@ class MPITrainStrategy(DDPStrategy):
         self.keep_divided = keep_divided
         # The parts of a `fit`.
         self.method: DDPState | FSDPState | None = None
-        self._monitor: StopMonitor | None = None
+        self._monitor: Ending | None = None
         self._averaging: AveragingScope | None = None
         self._hooks: list[Callback] = []  # among the trainer's callbacks during `fit`
         self._synchronized: Any = None  # the optimizers whose steps the synchronizer counts
@@ -350,7 +351,7 @@ class MPITrainStrategy(DDPStrategy):
         """Take over the signals. Lightning sets its handlers after `setup`, and restores all."""
         if self._monitor is not None or self._trainer.state.fn != "fit":
             return
-        self._monitor = StopMonitor(dist.group.WORLD)
+        self._monitor = begin_training(dist.group.WORLD)
         self._step = self._trainer.global_step
         steps.note_loaded(self._step)
         if self._position is not None and self.is_global_zero:
@@ -366,7 +367,7 @@ class MPITrainStrategy(DDPStrategy):
 
     def on_exception(self, exception: BaseException) -> None:
         if self._monitor is not None:
-            self._monitor.release()  # closing it is collective, and other ranks may be elsewhere
+            self._monitor.abort_training()
             self._monitor = None
         if self._averaging is not None:
             self._averaging.close(exception)
@@ -374,7 +375,7 @@ class MPITrainStrategy(DDPStrategy):
 
     def teardown(self) -> None:
         if self._monitor is not None:
-            self._monitor.finished()
+            self._monitor.end_training(finished=True)
             self._monitor = None
         if self._hooks:
             trainer: Any = self._trainer
@@ -687,7 +688,7 @@ class MPITrainStrategy(DDPStrategy):
         else:
             self._save_and_exit(monitor)
 
-    def _save_and_exit(self, monitor: StopMonitor) -> NoReturn:
+    def _save_and_exit(self, monitor: Ending) -> NoReturn:
         result = monitor.outcome
         assert result is not None
         is_requeue = result.verdict == outcome.REQUEUE
@@ -695,7 +696,7 @@ class MPITrainStrategy(DDPStrategy):
         rank_zero_info(f"mpitrain: {result.why}; step {self._step} is saved in {path}")
         if is_requeue:
             note_requeue(self.is_global_zero)
-        monitor.close()
+        monitor.end_training(finished=False)
         if is_requeue:
             _trigger_auto_requeue(self.cluster_environment)
         raise SystemExit(result.code if self.is_global_zero else 0)

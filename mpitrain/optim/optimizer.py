@@ -30,7 +30,7 @@ from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful
 from mpitrain.optim.options import Options, check_momentum, check_options
 from mpitrain.runtime import handled
 from mpitrain.runtime import steps as process_steps
-from mpitrain.runtime.preemption import stop_flag
+from mpitrain.runtime.preemption.ending import Ending, announce_saves
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.inner.optimizer_state import compare_state
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
@@ -801,13 +801,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
         the signal handlers, so read it on every rank. The program's own handlers of SIGINT and
         SIGTERM are still called, and those of SIGUSR1 and SIGUSR2 stay in place.
         """
-        return stop_flag.read(self.comm)
+        return Ending.is_stop_requested(self.comm)
 
     @property
     @never_compile
     def save_requested(self) -> bool:
         """Whether any rank was asked, during the last step, to save a checkpoint and continue."""
-        stop_flag.announce_saves(self.comm.rank)
+        announce_saves(self.comm.rank)
         return self._save_requests.in_last_step
 
     @property

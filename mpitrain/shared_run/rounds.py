@@ -17,10 +17,10 @@ from mpitrain import trace
 from mpitrain.checkpoint.agree import described, on_all, on_root
 from mpitrain.checkpoint.format.layout import step_of
 from mpitrain.checkpoint.snapshots.snapshots import is_failure
-from mpitrain.comm.stopping import StopMonitor
 from mpitrain.data import Sampler
 from mpitrain.errors import Error, SaveFailed, UsageError
 from mpitrain.runtime import launch, steps
+from mpitrain.runtime.preemption.ending import Ending
 from mpitrain.runtime.preemption.outcome import STOP, Outcome
 from mpitrain.shared_run import origin, settings
 from mpitrain.shared_run.decisions import MAX_SECONDS, Range, join_ranges
@@ -53,6 +53,8 @@ class SharedRounds(JobRounds):
         self._settings |= settings.of_training(self._learner, tools.optimizer, options)
         self._optimizer, self._store = tools.optimizer, Store(run.directory)
         self.active = False  # between joining and leaving
+        self._has_entered = False
+        self._ending: Ending  # once it has entered
         self.expects_block = False  # `join` was called, and its context is not yet entered
         self._block: Sampler | None = None  # that of the open `with` block
         self._claimed = deque[Range]()
@@ -160,11 +162,11 @@ class SharedRounds(JobRounds):
 
     def _enter(self, sampler: Sampler, is_block: bool = False, defers_saves: bool = False) -> None:
         run, self._batch_size = self._run, sampler.global_batch
-        monitor = StopMonitor(self._comm)  # first, for a request to stop while it joins
         # Without the block, a program may train on once a request has ended its loop.
-        if hasattr(self, "_monitor") and (is_block or self._monitor.outcome is None):
-            monitor.inherit(self._monitor)
-        self._monitor: StopMonitor = monitor
+        keeps_requests = self._has_entered and (is_block or self._ending.outcome is None)
+        earlier = self._ending if keeps_requests else None
+        self._ending = Ending.begin_training(self._comm, earlier)  # before it waits to join
+        self._has_entered = True
         self._is_finishing = False
         try:
             with self._watching_loads(is_entering=True):
@@ -175,9 +177,9 @@ class SharedRounds(JobRounds):
                 self._act(Member.join)
         except BaseException:
             self._drop_out(hands_in=False)
-            self._monitor.release()
+            self._ending.abort_training()
             raise
-        self._monitor.resumed(self._samples // self._batch_size)
+        self._ending.resumed(self._samples // self._batch_size)
         steps.note_loaded(self._samples // self._batch_size)
 
     def _prepare_member(self, sampler: Sampler, defers_saves: bool) -> str:
@@ -232,7 +234,7 @@ class SharedRounds(JobRounds):
         ahead, length = self._comm.broadcast_object(self._feed.read_ahead), sampler.length
         size, count = self._batch_size, max(self._method.every, ahead)
         while self.has_work:
-            if not self._pending and self._monitor.should_stop():
+            if not self._pending and self._ending.should_stop():
                 return
             if self._is_save_due and not self._steps:  # the program has updated `state` by now
                 self._pause(Member.save)
@@ -274,14 +276,14 @@ class SharedRounds(JobRounds):
             self._drop_out(hands_in=False)
             raise
         if self._run.finished:
-            self._monitor.finished()
+            self._ending.end_training(finished=True)
             return
         if self._stopped and self._comm.rank == 0:
             path = self._store.locate(STOPPED)
             why = f"the shared run is stopped; to continue, remove {path} and start its jobs again"
             LOG.warning("%s", why)
-            self._monitor._ending._heed(Outcome(STOP, why))
-        self._monitor.close()
+            self._ending.expect_exit(Outcome(STOP, why))
+        self._ending.end_training(finished=False)
 
     def _drop_out(self, hands_in: bool) -> None:
         """Leave without the other ranks, which may not be here."""
@@ -292,7 +294,7 @@ class SharedRounds(JobRounds):
                 self._leave()
             except Exception as error:  # it must not hide the program's own
                 LOG.warning("job %s cannot hand in its delta: %s", self._run.job, described(error))
-            self._monitor.release()
+            self._ending.abort_training()
         self._can_continue &= hands_in
 
     @torch.inference_mode(False)
@@ -351,7 +353,7 @@ class SharedRounds(JobRounds):
     def _note_saved(self, samples: int) -> None:
         """Tell the launcher of the progress, and leave time to close before the time limit."""
         seconds = 0.0 if self._comm.rank else sum(self._member.seconds.values())
-        self._monitor.saved(samples // self._batch_size, min(seconds, MAX_SECONDS))
+        self._ending.saved(samples // self._batch_size, min(seconds, MAX_SECONDS))
 
     def _on_root(self, function: Callable[[], Any]) -> Any:
         def call() -> Any:

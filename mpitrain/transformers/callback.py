@@ -44,7 +44,7 @@ from mpitrain.checkpoint.experiment import (
 )
 from mpitrain.checkpoint.settings import summarize
 from mpitrain.comm.replicas import average_differing
-from mpitrain.comm.stopping import StopMonitor
+from mpitrain.comm.stopping import begin_training
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import register_synchronizer
 from mpitrain.optim.hooks.registered import RegisteredMethod
@@ -80,7 +80,7 @@ class Callback(TrainerCallback):
         self._output: OutputDir | None = None  # during `run`
         self._model: torch.nn.Module | None = None  # the DDP or FSDP2 model
         self._unsaved: dict[str, Any] | None = None  # the method's state, until Trainer takes it
-        self._monitor: Any = None  # a StopMonitor during training
+        self._ending: Any = None  # an Ending during training
         self._is_save_due = False  # `mpitrain jobs save-now` has asked for one
         self._stopping = False  # the ranks have agreed to stop after this step
         self._exits_on_save = False  # the save for that stop is the next one
@@ -156,9 +156,9 @@ class Callback(TrainerCallback):
         self._start = Start({})
         self._output = None
         self._generators = None
-        if self._monitor is not None:  # after an error; other ranks may be elsewhere
-            self._monitor.release()
-            self._monitor = None
+        if self._ending is not None:  # after an error; other ranks may be elsewhere
+            self._ending.abort_training()
+            self._ending = None
 
     def _is_paused(self, start: Start) -> bool:
         """Return whether a callback has saved and stopped, as at a time budget, to go on later."""
@@ -224,13 +224,13 @@ class Callback(TrainerCallback):
             self._begin_evaluation()
 
     def _watch_for_stops(self, state: TrainerState) -> None:
-        """Forget the stops and saves of an earlier call, and start the monitor."""
+        """Forget the stops and saves of an earlier call, and watch for requests to stop."""
         self._stopping = False
         self._exits_on_save = False
         self.stopped_by_loop = False
         self._saved_at = -1
-        if self._monitor is None:  # auto_find_batch_size begins again
-            self._monitor = StopMonitor()
+        if self._ending is None:  # auto_find_batch_size begins again
+            self._ending = begin_training()
         steps.note_loaded(state.global_step)
 
     def _resume(self, saved: checkpoints.Saved, state: TrainerState, optimizer: Any) -> None:
@@ -248,7 +248,7 @@ class Callback(TrainerCallback):
 
     def _note_resume(self, saved: checkpoints.Saved, step: int) -> None:
         """Record the step for the parts that check whether restarts make progress."""
-        self._monitor.resumed(step)
+        self._ending.resumed(step)
         if self._trainer.is_world_process_zero():
             resumes.note_load(saved.folder.parent, step, is_newest=self._start.is_newest)
 
@@ -304,8 +304,8 @@ class Callback(TrainerCallback):
         if control.should_training_stop:
             self._stopping = False
         else:
-            self._stopping = self._monitor.should_stop()
-            self._is_save_due |= self._monitor.should_save()
+            self._stopping = self._ending.should_stop()
+            self._is_save_due |= self._ending.should_save()
         # After an epoch's last step, stop in on_epoch_end: a resumed run would skip that event.
         ends_epoch = float(state.epoch).is_integer()
         if ends_epoch and (self._stopping or self._is_save_due or args.save_strategy == "epoch"):
@@ -331,7 +331,7 @@ class Callback(TrainerCallback):
             self._follow_requests(args, state, control)
 
     def on_evaluate(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:
-        if self._monitor is None:  # an evaluation outside training
+        if self._ending is None:  # an evaluation outside training
             return
         self._writing_began = time.monotonic()
         if self._generators is not None:
@@ -353,9 +353,9 @@ class Callback(TrainerCallback):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._average_written_weights()
-        self._monitor.saved(state.global_step)  # progress, even with save_strategy="no"
-        self._monitor.finished()
-        self._monitor = None
+        self._ending.saved(state.global_step)  # progress, even with save_strategy="no"
+        self._ending.end_training(finished=True)
+        self._ending = None
         self._unsaved = None
 
     def _average_written_weights(self) -> None:
@@ -509,20 +509,20 @@ class Callback(TrainerCallback):
 
     def _note_save(self, args: Any, step: int) -> None:
         """Record the save, for the margin before the time limit and the checks of progress."""
-        self._monitor.saved(step, time.monotonic() - self._save_began)
+        self._ending.saved(step, time.monotonic() - self._save_began)
         if self._trainer.is_world_process_zero() and not launch.is_measuring():
             remedy = "start the same command again, with the same settings"
             resumes.note_save(args.output_dir, step, remedy)
 
     def _exit(self, step: int) -> NoReturn:
         """End the process after the save for a stop. Collective."""
-        monitor = self._monitor
-        self._monitor = None
-        if monitor.outcome.verdict == REQUEUE:
+        ending = self._ending
+        self._ending = None
+        if ending.outcome.verdict == REQUEUE:
             note_requeue(self._trainer.is_world_process_zero())
-        monitor.close()
-        say(self._trainer, f"{monitor.outcome.why}; saved after step {step}")
-        sys.exit(monitor.exit_code)
+        ending.end_training(finished=False)
+        say(self._trainer, f"{ending.outcome.why}; saved after step {step}")
+        sys.exit(ending.outcome.code)
 
     def _override(self, name: str, value: Any) -> None:
         """Change one of the TrainingArguments until the next step or epoch ends."""

@@ -40,11 +40,12 @@ def callers(gloo, shared_path, tmp_path, recwarn, monkeypatch):
         return False
 
     def should_stop(comm):
-        monkeypatch.setattr(stopping, "_monitors", {})
+        monkeypatch.setattr(stopping, "_comms", {})
         mt.should_stop(comm=comm)
-        (monitor,) = stopping._monitors.values()
-        monitor.close()
-        return monitor.comm.size > 1
+        (found,) = stopping._comms.values()
+        found.control.ending.end_training(finished=False)
+        found.control.ending.close()
+        return found.size > 1
 
     def dataset(comm):
         with h5py.File(path := tmp_path / f"{dist.get_rank()}.h5", "w") as file:

@@ -23,7 +23,7 @@ AWAIT_CTRL_C = """if step == 38:
             print("press Ctrl-C")
         while not __import__("os").path.exists("runs/mine/stop"):
             time.sleep(0.01)
-        time.sleep(mt.comm.stopping.LOOK_EVERY)"""
+        time.sleep(mt.utils.request_files.POLL_SECONDS)"""
 # An uncaught error would end the shared ranks.
 PRINT_ERROR = """import mpitrain
 try:

@@ -22,7 +22,7 @@ def command(code, *arguments):
 @contextlib.contextmanager
 def stop_signals_blocked():
     """Let a new process inherit that: a scheduler signals every process of a job."""
-    from mpitrain.runtime.preemption.ending import SIGNALS  # would slow the new process's start
+    from mpitrain.runtime.worker_signals import SIGNALS  # would slow the new process's start
 
     before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     try:

@@ -17,23 +17,18 @@ of `told` are a fingerprint, which may differ between ranks.
 It is not for data: what is larger than a flag travels in a lane.
 """
 
-import contextlib
-import os
-import time
 from collections import Counter
 from typing import NamedTuple
 
 import numpy
 
 from mpitrain.errors import Disagreement, Timeout
-from mpitrain.utils.filesystem import LookupCache
+from mpitrain.utils.request_files import RequestFiles
 
-LOOK_EVERY = 0.2  # seconds between two looks for the stop file: a stat on a shared file system
 PATIENCE = 10.0   # seconds for the ranks to tell each other who is the odd one
 WORD = 8  # int64
 WISHES = 64  # values that a wish has
 FINGERPRINTS = 1 << 24  # values that a fingerprint has
-_taken = Counter()  # requests that this process has taken from the run directory, by file name
 
 
 class Word(NamedTuple):
@@ -60,7 +55,7 @@ class Control:
         self.stop = False
         self.reason = 0        # of `stop`, if known: from 2 on, and the strongest is the highest
         self.agreed_reason = 0  # the same of `word`: 1 if no rank knows one
-        self.ending = None     # the Ending that sets `stop` on a signal
+        self.ending = None     # the current Ending, which sets `stop` on a signal
         self.save = False
         self._keys = 0         # who may wish, by number
         self._wishes = []      # for the next words, one each
@@ -72,10 +67,7 @@ class Control:
         self._lane = lane
         self._lanes = lanes
         self._apart = []       # those of them that are compared when they are settled only
-        self._run_dir = run_dir if place[0] == 0 else ""
-        self._looked = 0.0
-        self._save_requests = taken_save_requests()
-        self._lookups = LookupCache(run_dir)
+        self._files = RequestFiles(run_dir if place[0] == 0 else "")
         self._buffer = numpy.zeros(WORD, numpy.int64)
         self._work = None
         self._asking = False   # whether the word under way is a question of `anyone`
@@ -114,7 +106,10 @@ class Control:
         """Send this rank's flags. Collective, asynchronous; a second call in a step is nothing."""
         if self._work is not None:
             return
-        self._look()
+        stop, save = self._files.poll()
+        if stop:  # `|=` could overwrite what a signal handler has just set
+            self.stop = True
+        self.save |= save
         digest, told = self._digest, self._told.digest if self._told else 0
         told = (told * FINGERPRINTS + self.fingerprint) % (1 << 62)
         self._buffer[:] = (digest, -digest, self.stop and max(1, self.reason), self.save,
@@ -196,35 +191,6 @@ class Control:
         raise Disagreement(f"{who} since the last step: the collectives, their order, or an "
                            "operand's size or dtype differ; mpitrain.init(debug=True) checks "
                            "before each call and names the first mismatch")
-
-    def _look(self):
-        """See whether somebody asked by a file; at most once in LOOK_EVERY seconds."""
-        now = time.monotonic()
-        if not self._run_dir or now - self._looked < LOOK_EVERY:
-            return
-        self._looked = now
-        self._lookups.refresh()  # asked from another node, which NFS would tell a minute later
-        if not self.stop and os.path.exists(os.path.join(self._run_dir, "stop")):
-            self.stop = True
-        requests = count_save_requests(self._run_dir)
-        self.save |= requests > self._save_requests
-        self._save_requests = requests
-
-
-def count_save_requests(run_dir):
-    """Take the file `save`, if it exists; return how often this process has. On rank 0.
-
-    Each reader compares the count with its last, so that none takes a request from another.
-    """
-    with contextlib.suppress(OSError):
-        os.unlink(os.path.join(run_dir, "save"))  # one request, one save
-        _taken["save"] += 1
-    return taken_save_requests()
-
-
-def taken_save_requests():
-    """Return the last result of `count_save_requests`."""
-    return _taken["save"]
 
 
 def mix(digest, value):

@@ -1,38 +1,55 @@
-"""When a run must stop, and when it saves: signals, the time limit, requests; never in mid-step.
+"""Decides when a run stops and saves, for every entry point.
 
-    ending = Ending(comm, first=step)          # catches SIGINT, SIGTERM, SIGUSR1, SIGUSR2
+The ranks of a communicator have one current `Ending`. A stop takes three steps in it:
+
+1. One rank gets a request, which only sets a flag: a signal, the time limit, or the file `stop`.
+2. The ranks agree, so that all stop after the same step. There are two ways:
+
+       should_stop         on an all-reduce of its own (`exchange`), in any loop
+       is_stop_requested   on the control all-reduce of an optimizer's step, without a message
+
+3. Rank 0 notes the expected outcome. It counts once the program has saved and exited (`outcome`).
+
+A program calls these through `mt.should_stop` and `optimizer.stop_requested`. A framework adapter
+has the `Ending` for the length of one training run:
+
+    ending = begin_training(comm)             # of `comm.stopping`
+    ending.resumed(step)                      # if a checkpoint was loaded
     for step in ...:
-        ... backward, opt.step() ...
-        if opt.save_requested or opt.stop_requested:
-            with ending.saving(step):
-                checkpoints.save(step, ...)
-        if opt.stop_requested:
-            sys.exit(ending.stopped(step))     # 75: run me again; 76: do not
-    ending.done()
+        if ending.should_stop() and step < last:
+            save()
+            ending.saved(step, seconds)       # after periodic saves too
+            ending.end_training(finished=False)
+            sys.exit(ending.outcome.code)     # or return: the outcome is the same
+    ending.end_training(finished=True)        # after an error, `abort_training`
 
-A signal only sets this rank's flag in the control word; all ranks see it at the same step. What
-becomes of the run is left for the batch script, see `outcome`. Standard library only.
+A process without an `Ending` gets the launcher's requests as signals (`signals`).
 """
 
+from __future__ import annotations
+
+import atexit
 import contextlib
+import enum
+import functools
 import math
 import os
 import signal
 import sys
+import threading
 import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Protocol
 
 from mpitrain import config
 from mpitrain.runtime import launch, steps
-from mpitrain.runtime.preemption import exit_record, outcome
-from mpitrain.runtime.preemption.outcome import REQUEUE, STOP, Outcome
+from mpitrain.runtime.preemption import exit_record, outcome, resumes, timing
+from mpitrain.runtime.preemption.exchange import StopExchange
+from mpitrain.runtime.preemption.handlers import StopHandler, free_signals
+from mpitrain.runtime.preemption.outcome import DONE, REQUEUE, STOP, Outcome
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.runtime.worker_signals import SIGNALS
-
-LEAST_MARGIN = 20.0     # seconds: the launcher's end, the batch script, the scheduler
-UNKNOWN_SAVE = 30.0     # seconds that a save is taken to last before one was measured
-NODE_DAYS = 200.0       # of one node between two failures, until better is known
-MOST, LEAST = 1800.0, 60.0  # seconds between two saves, if nobody says
-SHARE = 0.05            # of the time at most is spent in saving
+from mpitrain.utils.protocols import Comm
 
 # Why to stop, the strongest first: a person's wish, the time, a signal that says no more.
 REASONS = {
@@ -41,48 +58,21 @@ REASONS = {
     "warned": Outcome(REQUEUE, "warned by a signal"),
     "terminated": Outcome(STOP, outcome.TERMINATED),
 }
-BY_STRENGTH = ("", "", *reversed(REASONS))  # by `Control.reason`
-OF_SIGNAL = {signal.SIGINT: "asked", signal.SIGTERM: "terminated",
-             signal.SIGUSR1: "warned", signal.SIGUSR2: "warned"}
+BY_STRENGTH = ("", "", *reversed(REASONS))  # by `Control.reason`; 1 is a stop of unknown reason
 
 
-def margin(slowest_save, step_seconds, least=LEAST_MARGIN):
-    """Return the seconds before the time limit at which a run stops. Pure.
+class _ControlWord(Protocol):
+    """The result of one control all-reduce."""
 
-    Twice the slowest save that was measured, since file systems have bad hours, and two steps: the
-    flag that is set in one may be read in the next.
-    """
-    return least + 2 * (slowest_save or UNKNOWN_SAVE) + 2 * step_seconds
+    stop: bool
 
 
-def interval(save_seconds, between_failures):
-    """Return the seconds between the starts of two saves that lose the least time. Pure.
+class _Lifetime(enum.Enum):
+    """Who has created an `Ending`, and thereby what closes it."""
 
-    save_seconds: what a save costs; between_failures: the mean time between failures, seconds.
-    Source: J. T. Daly, A higher order estimate of the optimum checkpoint interval for restart
-    dumps, Future Generation Computer Systems 22 (2006), equation 37; its first term is Young's.
-    """
-    if save_seconds >= 2 * between_failures:
-        return between_failures + save_seconds
-    part = save_seconds / (2 * between_failures)
-    return math.sqrt(2 * save_seconds * between_failures) * (1 + math.sqrt(part) / 3 + part / 9)
-
-
-def save_interval(save_seconds, nodes):
-    """Return the seconds between two saves of a run on so many nodes, if nobody says. Pure.
-
-    Half an hour at most, since a person's patience counts too; and saving stays a small share.
-    """
-    best = interval(save_seconds, NODE_DAYS * 86400 / nodes)
-    return max(LEAST, save_seconds / SHARE, min(best, MOST))
-
-
-def _may_repeat(number):
-    """Return whether one request may arrive twice, as from a scheduler and through mpiexec."""
-    if not launch.batch_job()[0]:
-        return number == signal.SIGTERM and launch.by_torchrun()
-    # A second Ctrl-C must end the run. Our launcher sees to that itself.
-    return number != signal.SIGINT or launch.launched() or launch.unattended_scheduler() == "lsf"
+    EXPLICIT = enum.auto()  # the program, which may call `close`
+    IMPLICIT = enum.auto()  # a poll of the program; in a notebook, it ends with the cell
+    TRAINING = enum.auto()  # an adapter; it ends with the training run
 
 
 class Ending:
@@ -98,151 +88,152 @@ class Ending:
         signals: If False, install no signal handlers.
     """
 
-    def __init__(self, comm, first=0, time_limit=None, save_every=False, clock=time.time,
-                 signals=True):
+    def __init__(
+        self,
+        comm: Comm,
+        first: int | None = 0,
+        time_limit: float | None = None,
+        save_every: bool = False,
+        clock: Callable[[], float] = time.time,
+        signals: bool = True,
+    ) -> None:
         self.comm = comm
-        self._clock = clock
+        self.outcome: Outcome | None = None  # set once `should_stop` has returned True
         run_dir = config.environment().run_dir
-        self._run_dir = run_dir and os.path.abspath(run_dir)
-        self._reasons = set()
-        self._by_clock = save_every
-        self._slowest, self._step_seconds, self._looked = 0.0, 0.0, None
+        run_dir = run_dir and os.path.abspath(run_dir)
+        self._run_dir = run_dir if comm.rank == 0 else ""  # only rank 0 reads and writes there
+        self._lifetime = _Lifetime.EXPLICIT
+        self._is_closed = False
+        # The requests of this rank.
+        self._reasons: set[str] = set()
+        self._handlers: list[StopHandler] = []
+        # The clock.
+        self._clock = clock
+        self._deadline = launch.job_end() if time_limit is None else clock() + time_limit
+        self._saves_periodically = save_every
         self._saved_at = clock()
-        self._end = launch.job_end() if time_limit is None else clock() + time_limit
-        if comm.rank == 0 and self._run_dir:
-            _, self._slowest = outcome.read_saved(self._run_dir)
-            if first is not None and outcome.noted(self._run_dir, outcome.SNAPSHOT) != str(first):
-                outcome.write_saved(self._run_dir, first, self._slowest)
-        if first:  # 0 may only be the default
-            steps.note_step(first)
-        polling.active = True
-        polling.stopping = False  # the process trains again, as a notebook does after a stop
-        self._handlers = []  # that `catch` has installed
-        self._is_implicit = False
-        if self._run_dir and not launch.launched():
-            exit_record.begin(self._run_dir, comm)
-        comm.control.ending = self
+        self._slowest_save = outcome.read_saved(self._run_dir)[1] if self._run_dir else 0.0
+        self._looked_at: float | None = None
+        self._step_seconds = 0.0
+        # The two ways to agree.
+        self._exchange: StopExchange | None = None
+        self._exchanged_at = -math.inf
+        self._word: _ControlWord | None = None  # the last one that was read
+
+        self._record_start(run_dir, first)
+        self._become_current()
         if signals:
             self.catch(SIGNALS)
 
+    def _record_start(self, run_dir: str, first: int | None) -> None:
+        if self._run_dir and first is not None:
+            is_of_snapshot = outcome.noted(run_dir, outcome.SNAPSHOT) == str(first)
+            if not is_of_snapshot:
+                outcome.write_saved(run_dir, first, self._slowest_save)
+        if first:  # 0 may only be the default
+            steps.note_step(first)
+        if run_dir and not launch.launched():
+            exit_record.begin(run_dir, self.comm)
+
+    def _become_current(self) -> None:
+        """Continue where the previous `Ending` of the communicator is."""
+        control = self.comm.control
+        if (previous := control.ending) is not None:
+            self._exchange = previous._exchange
+            previous._exchange = None
+            self._word = previous._word
+            if control.reason:  # its requests were not withdrawn
+                self._inherit_requests(previous)
+        control.ending = self
+        polling.active = True
+        polling.stopping = False  # the process trains again, as a notebook does after a stop
+
+    # -- the lifetime ----------------------------------------------------------------------------
+
     @classmethod
-    def _of(cls, comm):
-        """Return the Ending of `comm`. A new one catches no signals yet."""
-        if comm.control.ending is None:
-            cls(comm, None, signals=False)._is_implicit = True
-        return comm.control.ending
+    def of(cls, comm: Comm) -> Ending:
+        """Return the current `Ending` for a poll of the program. A new one catches no signals."""
+        ending: Ending | None = comm.control.ending
+        if ending is None or ending._is_closed:
+            ending = cls(comm, first=None, signals=False)
+            ending._lifetime = _Lifetime.IMPLICIT
+        elif ending._lifetime is _Lifetime.TRAINING:  # the program still polls after the run
+            ending._lifetime = _Lifetime.IMPLICIT
+        return ending
+
+    @classmethod
+    def begin_training(cls, comm: Comm, earlier: Ending | None = None) -> Ending:
+        """Return the `Ending` for an adapter's training run, and catch the signals. Collective.
+
+        Args:
+            earlier: That of an earlier part of the same run, whose requests still hold.
+        """
+        previous = comm.control.ending
+        ending = cls.of(comm)
+        if ending is not previous:
+            ending._lifetime = _Lifetime.TRAINING
+        if earlier is None or _is_notebook():
+            ending._exchanged_at = -math.inf
+        else:
+            ending._inherit_requests(earlier)
+        ending._open_exchange()
+        return ending
+
+    def end_training(self, finished: bool) -> None:
+        """End a training run on all ranks. Collective.
+
+        Args:
+            finished: Whether it is complete, even if `should_stop` was True. The outcome is then
+                `done` if the program exits with 0.
+        """
+        if finished:
+            if self.outcome is not None:
+                self.expect_exit(None)
+            self.outcome = None
+            resumes.note_finished()
+        if self._exchange is not None:
+            self._exchange.close()
+            self._exchange = None
+        self.abort_training()
+
+    def abort_training(self) -> None:
+        """End a training run on this rank, while the other ranks may be elsewhere. Local."""
+        is_of_run = self._lifetime is _Lifetime.TRAINING
+        if is_of_run or self._is_cell_over(stops=self.outcome is not None):
+            self._reset()
+
+    def close(self) -> None:
+        """Restore the signal handlers. Local."""
+        self._is_closed = True
+        while self._handlers:
+            self._handlers.pop().restore()
+
+    def _is_cell_over(self, stops: bool) -> bool:
+        """A notebook trains again after a stop, and resets the handler of SIGINT for each cell."""
+        if self._lifetime is not _Lifetime.IMPLICIT or not _is_notebook():
+            return False
+        if self.comm.control.stop:
+            return stops
+        return signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+    def _reset(self) -> None:
+        """Close, and withdraw this rank's request, so that the process can train again."""
+        self.close()
+        self._exchange = None
+        control = self.comm.control
+        if control.ending is self:
+            control.stop = False
+            control.reason = 0
+            polling.requested = False
+
+    # -- 1. the requests of this rank ------------------------------------------------------------
 
     @property
-    def reasons(self):
+    def reasons(self) -> set[str]:
         """The keys of REASONS for which this rank has asked for a stop."""
         return set(self._reasons)
 
-    def close(self):
-        """Restore the signal handlers. Local."""
-        while self._handlers:
-            self._handlers.pop().restore()
-        if self.comm.control.ending is self:
-            self.comm.control.ending = None
-
-    def look(self):
-        """Check rank 0's clock, as `should_stop` and `stop_requested` do. Local."""
-        now = self._clock()
-        if self._looked is not None:
-            self._step_seconds = max(now - self._looked, 0.9 * self._step_seconds)
-        self._looked = now
-        if self.comm.rank:
-            return
-        if self._end and now > self._end - margin(self._slowest, self._step_seconds):
-            self._ask("limit")
-        if self._by_clock and now - self._saved_at > self.interval:
-            self.comm.control.save = True
-
-    @property
-    def interval(self):
-        """Seconds between periodic saves, derived from the slowest save so far."""
-        return save_interval(self._slowest, self.comm.node_count) if self._slowest else LEAST
-
-    @contextlib.contextmanager
-    def saving(self, step):
-        """Return a context manager that times the save after `step` and records its success."""
-        began = self._clock()
-        yield
-        self.saved(step, self._clock() - began)
-
-    def saved(self, step, seconds=0.0):
-        """Record that `step` is saved, and how long that took. Local."""
-        self._saved_at = self._clock()
-        steps.note_step(step)
-        self._looked = None  # the next step's duration must not count the save
-        self._slowest = max(self._slowest, seconds)
-        if self.comm.rank == 0 and self._run_dir:
-            outcome.write_saved(self._run_dir, step, self._slowest)
-
-    def stopped(self, step):
-        """Record that the run stops after `step`, and return exit code 75 or 76. Collective."""
-        told = self.decide()
-        return self._leave(Outcome(told.verdict, f"{told.why}; saved after step {step}"))
-
-    def decide(self):
-        """Return the Outcome for the strongest reason to stop that any rank has. Collective."""
-        reasons = set().union(*self.comm.all_gather_object(sorted(self._reasons)))
-        strongest = max(map(BY_STRENGTH.index, reasons), default=0)
-        return self.comm.broadcast_object(self._outcome_of(strongest))
-
-    def done(self):
-        """Record that the run has finished, and return exit code 0. Local."""
-        return self._leave(Outcome(outcome.DONE, "all steps are done"))
-
-    def _leave(self, result):
-        if self.comm.rank == 0 and self._run_dir:
-            outcome.record(self._run_dir, result)
-        return result.code
-
-    def _outcome_of(self, strength):
-        """Return the Outcome for this `Control.reason`, or for a stronger request on rank 0."""
-        request = outcome.asked(self._run_dir) if self._run_dir and not self.comm.rank else None
-        if request is None or (request.verdict == REQUEUE and BY_STRENGTH[strength] == "asked"):
-            return REASONS[BY_STRENGTH[strength] or "asked"]
-        default = REASONS["limit" if request.verdict == REQUEUE else "asked"]
-        return request if request.why else default
-
-    def _heed(self, result):
-        """Note that the program is about to stop with this Outcome, or with None that it is not.
-
-        It becomes the outcome only when the program has exited, because its save may still fail.
-        """
-        polling.stopping = result is not None
-        if self.comm.rank or not self._run_dir:
-            return
-        if result is not None and outcome.state(self._run_dir) == outcome.DONE:
-            outcome.remove(self._run_dir, outcome.OUTCOME)  # of an earlier stage of the program
-        if not launch.launched():
-            exit_record.stops[self._run_dir] = result
-            return
-        outcome.remove(self._run_dir, outcome.HEEDED)
-        if result is not None:
-            outcome.ask(self._run_dir, *result)
-            outcome.note(self._run_dir, outcome.HEEDED, outcome.POLLED)
-
-    def _is_cell_over(self, stops):
-        """A notebook trains again after a stop, and resets the handler of SIGINT for each cell."""
-        if not (hasattr(sys, "ps1") and self._is_implicit):
-            return False
-        is_reset = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        return stops if self.comm.control.stop else is_reset
-
-    def _reset(self):
-        """Close, and forget this rank's request to stop."""
-        self.close()
-        self.comm.control.stop, self.comm.control.reason = False, 0
-        polling.requested = False
-
-    def _ask(self, reason):
-        self._reasons.add(reason)
-        self.comm.control.reason = max(map(BY_STRENGTH.index, self._reasons))
-        self.comm.control.stop = polling.requested = True
-
-    def catch(self, numbers, chain=False):
+    def catch(self, numbers: Iterable[int], chain: bool = False) -> None:
         """Let the first signal ask for a stop; a second of its kind does what it did before.
 
         In a batch job, where signals arrive twice, only a second Ctrl-C does.
@@ -251,27 +242,207 @@ class Ending:
             numbers: The signals, of SIGINT, SIGTERM, SIGUSR1 and SIGUSR2.
             chain: If True, the first one also calls a handler that the program has installed.
         """
-        numbers = [number for number in numbers if signal.getsignal(number) not in self._handlers]
+        for number in numbers:
+            if signal.getsignal(number) not in self._handlers:
+                self._handlers.append(StopHandler(number, self._on_signal, chain))
 
-        def ask(number, frame):
-            is_termination = outcome.is_termination(number, launch.batch_job()[0])
-            self._ask("terminated" if is_termination else OF_SIGNAL[number])
-            if not _may_repeat(number):
-                signal.signal(number, before[number])
-            is_own = callable(before[number]) and before[number] is not signal.default_int_handler
-            if hasattr(before[number], "restore") or (chain and is_own):  # the first: an Ending's
-                before[number](number, frame)
+    def look(self) -> None:
+        """Check rank 0's clock, as `should_stop` and `stop_requested` do. Local."""
+        if self.comm.rank != 0:
+            return
+        now = self._clock()
+        if self._looked_at is not None:
+            self._step_seconds = max(now - self._looked_at, 0.9 * self._step_seconds)
+        self._looked_at = now
+        if self._deadline:
+            margin = timing.stop_margin(self._slowest_save, self._step_seconds)
+            if now > self._deadline - margin:
+                self._request_stop("limit")
+        if self._saves_periodically and now - self._saved_at > self.interval:
+            self.comm.control.save = True
 
-        def restore(numbers=numbers):
-            for number in numbers:
-                if signal.getsignal(number) is ask:
-                    signal.signal(number, before[number])
+    def _on_signal(self, number: int) -> None:
+        if outcome.is_termination(number, launch.batch_job()[0]):
+            self._request_stop("terminated")
+        else:
+            self._request_stop("asked" if number == signal.SIGINT else "warned")
 
-        def restore_in_child():  # multiprocessing ends its workers with SIGTERM
-            while hasattr(handler := signal.getsignal(signal.SIGTERM), "restore"):
-                handler.restore([signal.SIGTERM])
+    def _request_stop(self, reason: str) -> None:
+        self._reasons.add(reason)
+        self.comm.control.reason = _strength(self._reasons)
+        self.comm.control.stop = True
+        polling.requested = True
 
-        ask.restore = restore
-        before = {number: signal.signal(number, ask) for number in numbers}
-        os.register_at_fork(after_in_child=restore_in_child)
-        self._handlers.append(ask)
+    def _inherit_requests(self, earlier: Ending) -> None:
+        self._exchanged_at = earlier._exchanged_at
+        for reason in earlier.reasons:
+            self._request_stop(reason)
+
+    # -- 2a. agreeing on an all-reduce of its own ------------------------------------------------
+
+    def should_stop(self) -> bool:
+        """Return whether to save and stop; see `mpitrain.should_stop`. Collective."""
+        if self.outcome is not None:
+            return True
+        exchange = self._exchange or self._open_exchange()
+        now = self._clock()
+        since_last_call = now - self._exchanged_at
+        self._exchanged_at = now
+        self.look()
+        # However short the job is, each start must train for one step.
+        must_train = since_last_call == math.inf and self._reasons == {"limit"}
+        stops = exchange.agree(since_last_call, hold_back=must_train)
+        if stops:
+            self.outcome = self.decide()
+            self.expect_exit(self.outcome)
+        if self.comm.size == 1 and self._is_cell_over(stops):
+            self._reset()
+        return stops
+
+    def should_save(self) -> bool:
+        """Return whether to save and continue; see `mpitrain.should_save`. Local."""
+        if self._exchange is None:
+            return False
+        announce_saves(self.comm.rank)
+        is_due = self._exchange.is_save_due
+        self._exchange.is_save_due = False
+        return is_due
+
+    def _open_exchange(self) -> StopExchange:
+        """Catch the signals, and make sure that there is an exchange. Collective."""
+        if _is_main_thread():
+            self.catch(SIGNALS)
+        if self._exchange is None:
+            self._exchange = StopExchange(self.comm, self._run_dir)
+        return self._exchange
+
+    # -- 2b. agreeing on the control all-reduce --------------------------------------------------
+
+    @classmethod
+    def is_stop_requested(cls, comm: Comm) -> bool:
+        """Return whether the last control all-reduce of `comm` has brought a stop. Local."""
+        word = comm.control.word  # a new object in each step, or each round of local steps
+        ending = comm.control.ending
+        if ending is None or ending._word is not word:
+            cls.of(comm)._read_word(word)
+        return polling.read(word.stop)
+
+    def _read_word(self, word: _ControlWord) -> None:
+        was_stopping = self._word is not None and self._word.stop
+        self._word = word
+        if self._lifetime is _Lifetime.IMPLICIT and not self._handlers and _is_main_thread():
+            self.catch(free_signals(), chain=True)
+        self.look()
+        if word.stop and not was_stopping and self.comm.rank == 0:
+            self.expect_exit(self._outcome_for(self.comm.control.agreed_reason))
+        if self._is_cell_over(word.stop):
+            self._reset()
+
+    # -- 3. the outcome --------------------------------------------------------------------------
+
+    def decide(self) -> Outcome:
+        """Return the Outcome for the strongest reason to stop that any rank has. Collective."""
+        by_rank = self.comm.all_gather_object(sorted(self._reasons))
+        strongest = max(map(_strength, by_rank))
+        return self.comm.broadcast_object(self._outcome_for(strongest))
+
+    def expect_exit(self, result: Outcome | None) -> None:
+        """Note that the program is about to stop with `result`, or with None that it is not. Local.
+
+        It becomes the outcome only when the program has exited, because its save may still fail.
+        """
+        polling.stopping = result is not None
+        run_dir = self._run_dir
+        if not run_dir:
+            return
+        if result is not None and outcome.state(run_dir) == DONE:
+            outcome.remove(run_dir, outcome.OUTCOME)  # of an earlier stage of the program
+        if not launch.launched():
+            exit_record.stops[run_dir] = result
+            return
+        outcome.remove(run_dir, outcome.HEEDED)
+        if result is not None:
+            outcome.ask(run_dir, result.verdict, result.why)
+            outcome.note(run_dir, outcome.HEEDED, outcome.POLLED)
+
+    def stopped(self, step: int) -> int:
+        """Record that the run stops after `step`, and return exit code 75 or 76. Collective."""
+        verdict, why = self.decide()
+        return self._record_outcome(Outcome(verdict, f"{why}; saved after step {step}"))
+
+    def done(self) -> int:
+        """Record that the run has finished, and return exit code 0. Local."""
+        return self._record_outcome(Outcome(DONE, "all steps are done"))
+
+    def _outcome_for(self, strength: int) -> Outcome:
+        """Return the Outcome of the strongest reason, or of the request in the run directory."""
+        reason = BY_STRENGTH[strength]
+        request = outcome.asked(self._run_dir) if self._run_dir else None
+        if request is None:
+            return REASONS[reason or "asked"]
+        if request.verdict == REQUEUE and reason == "asked":  # a person's wish wins
+            return REASONS["asked"]
+        if request.why:
+            return Outcome(request.verdict, request.why)
+        return REASONS["limit" if request.verdict == REQUEUE else "asked"]
+
+    def _record_outcome(self, result: Outcome) -> int:
+        if self._run_dir:
+            outcome.record(self._run_dir, result)
+        return int(result.code)
+
+    # -- saves -----------------------------------------------------------------------------------
+
+    @property
+    def interval(self) -> float:
+        """Seconds between periodic saves, derived from the slowest save so far."""
+        if not self._slowest_save:
+            return timing.MIN_INTERVAL
+        return timing.save_interval(self._slowest_save, self.comm.node_count)
+
+    @contextlib.contextmanager
+    def saving(self, step: int) -> Iterator[None]:
+        """Return a context manager that times the save after `step` and records its success."""
+        began = self._clock()
+        yield
+        self.saved(step, self._clock() - began)
+
+    def saved(self, step: int, seconds: float = 0.0) -> None:
+        """Record that `step` is saved, and how long that took. Local.
+
+        The slowest save sets the margin before the time limit. A job whose saved step does not
+        advance in three starts is not requeued.
+        """
+        self._saved_at = self._clock()
+        self._looked_at = None  # the next step's duration must not include the save
+        self._slowest_save = max(self._slowest_save, seconds)
+        steps.note_step(step)
+        if self._run_dir:
+            outcome.write_saved(self._run_dir, step, self._slowest_save)
+
+    def resumed(self, step: int) -> None:
+        """Record that this start has loaded the checkpoint of `step`. Local."""
+        if self._run_dir:
+            outcome.correct_start(self._run_dir, step)
+
+
+@functools.cache
+def announce_saves(rank: int) -> None:
+    """Tell `mpitrain jobs save-now`, once, that this program asks whether to save. Local."""
+    if rank == 0 and (run_dir := config.environment().run_dir):
+        outcome.note(run_dir, outcome.SAVES_ON_REQUEST, "yes")
+        atexit.register(outcome.remove, os.path.abspath(run_dir), outcome.SAVES_ON_REQUEST)
+
+
+def _strength(reasons: Iterable[str]) -> int:
+    return max(map(BY_STRENGTH.index, reasons), default=0)
+
+
+def _is_main_thread() -> bool:
+    """Only the main thread can install signal handlers."""
+    return threading.current_thread() is threading.main_thread()
+
+
+def _is_notebook() -> bool:
+    """Python defines the prompt only in interactive sessions, and so does IPython."""
+    return hasattr(sys, "ps1")

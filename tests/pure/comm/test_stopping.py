@@ -14,11 +14,9 @@ from mpitrain.cli.launcher import jobs
 from mpitrain.cli.launcher.verdict import decide
 from mpitrain.comm import stopping, threaded
 from mpitrain.comm.alone import Alone
-from mpitrain.comm.stopping import StopMonitor
-from mpitrain.executors.engine import control
 from mpitrain.runtime.cause import Cause
-from mpitrain.runtime.preemption import ending, outcome, signals, stop_flag
-from mpitrain.utils import native
+from mpitrain.runtime.preemption import ending, outcome, signals
+from mpitrain.utils import native, request_files
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +26,8 @@ def launched(tmp_path, monkeypatch):
     monkeypatch.setenv("MPITRAIN_LAUNCH", "test")
     for name in ("MPITRAIN_JOB_END", "SLURM_JOB_END_TIME"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr(stopping, "_monitors", {})
+    monkeypatch.setattr(stopping, "_comms", {})
+    monkeypatch.setattr(request_files, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(signals.polling, "active", False)
     handlers = {number: signal.getsignal(number) for number in ending.SIGNALS}
     yield
@@ -41,11 +40,11 @@ def launched(tmp_path, monkeypatch):
 def test_all_ranks_stop_in_one_call_and_at_once_if_calls_are_rare(size, seconds, asked):
     def program(comm):
         call = 0
-        monitor = StopMonitor(comm, clock=lambda: 1000 + call * seconds)
+        run = mt.Ending(comm, clock=lambda: 1000 + call * seconds, signals=False)
         answers = []
         for call in range(9):
             comm.control.stop |= comm.rank == size - 1 and call == asked
-            answers.append(monitor.should_stop())
+            answers.append(run.should_stop())
         return answers
 
     first = asked + (size > 1 and seconds == 1 and asked > 1)
@@ -56,13 +55,13 @@ def test_a_rank_does_not_wait_for_one_that_is_less_than_a_call_behind():
     ahead = threading.Event()
 
     def program(comm):
-        monitor = StopMonitor(comm, clock=lambda: 1000)
+        run = stopping.begin_training(comm)
         for call in range(4):
             if comm.rank == 1 and call == 3:
                 assert ahead.wait(10)
-            monitor.should_stop()
+            run.should_stop()
         ahead.set()
-        monitor.close()
+        run.end_training(finished=False)
 
     threaded.run(2, program)
 
@@ -70,31 +69,31 @@ def test_a_rank_does_not_wait_for_one_that_is_less_than_a_call_behind():
 @pytest.mark.parametrize("limit, saved, calls", [(200, 0, 119), (200, 5, 169), (10, 0, 1)])
 def test_it_stops_a_margin_before_the_time_limit_but_not_in_the_first_call(limit, saved, calls):
     now = 0  # the margin is 20 s, two saves (30 s if none was measured) and two steps
-    monitor = StopMonitor(Alone(), time_limit=limit, clock=lambda: 1000 + now)
+    run = mt.Ending(Alone(), time_limit=limit, clock=lambda: 1000 + now)
     if saved:
-        monitor.saved(1, saved)
+        run.saved(1, saved)
     for now in itertools.count():  # noqa: B007
-        if monitor.should_stop():
+        if run.should_stop():
             break
-    assert (now, monitor.exit_code) == (calls, 75)
+    assert (now, run.outcome.code) == (calls, 75)
 
 
 @pytest.mark.parametrize(
     "number, code",
     [(signal.SIGINT, 76), (signal.SIGTERM, 76), (signal.SIGUSR1, 75), (signal.SIGUSR2, 75)],
 )
-def test_a_signal_reaches_every_monitor_and_leaves_the_old_handler(number, code):
+def test_a_signal_reaches_every_ending_and_leaves_the_old_handler(number, code):
     before = signal.getsignal(number)
-    monitors = [StopMonitor(Alone()), StopMonitor(Alone())]
+    endings = [stopping.begin_training(Alone()), stopping.begin_training(Alone())]
     os.kill(os.getpid(), number)
-    for monitor in monitors:
-        assert monitor.should_stop() and monitor.exit_code == code
+    for run in endings:
+        assert run.should_stop() and run.outcome.code == code
     assert signal.getsignal(number) is before
 
 
 def test_closing_restores_the_handlers():
     before = [signal.getsignal(number) for number in ending.SIGNALS]
-    StopMonitor(Alone()).close()
+    stopping.begin_training("self").end_training(finished=False)
     assert [signal.getsignal(number) for number in ending.SIGNALS] == before
 
 
@@ -172,20 +171,20 @@ def test_the_launcher_does_not_take_a_program_that_failed_for_done():
 @pytest.mark.parametrize("size", [1, 3])
 def test_all_ranks_see_a_request_to_save_once_though_an_optimizer_takes_the_file(tmp_path, size):
     def program(comm):
-        call, answers = 0, []
-        monitor = StopMonitor(comm, clock=lambda: 1000 + call)
+        answers = []
+        run = stopping.begin_training(comm)
         for call in range(8):
             if (call, comm.rank) == (3, 0):
                 assert jobs.main(["save-now", str(tmp_path)]) == 0
-                control.count_save_requests(str(tmp_path))
-            assert not monitor.should_stop()
-            answers.append(monitor.should_save())
+                assert request_files.RequestFiles(str(tmp_path)).poll() == (False, True)
+            assert not run.should_stop()
+            answers.append(run.should_save())
         return answers
 
     (tmp_path / "starts").touch()
     with pytest.raises(mt.errors.UsageError, match=r"cannot save on request.*should_save\(\)"):
         jobs.main(["save-now", str(tmp_path)])
-    stop_flag.announce_saves.cache_clear()
+    ending.announce_saves.cache_clear()
     assert threaded.run(size, program) == [[call == 3 + (size > 1) for call in range(8)]] * size
 
 
@@ -193,3 +192,27 @@ def test_should_save_follows_should_stop(tmp_path):
     (tmp_path / "save").touch()
     calls = mt.should_save, mt.should_stop, mt.should_save, mt.should_save
     assert [call("self") for call in calls] == [False, False, True, False]
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_later_ending_keeps_the_request_its_reason_and_the_channel(size):
+    def program(comm):
+        mt.Ending(comm, time_limit=1, signals=False)
+        answers = [mt.should_stop(comm) for _ in range(3)]
+        comm.lane = None  # a second channel would fail
+        later = mt.Ending(comm, signals=False)
+        return [*answers, mt.should_stop(comm), later.outcome.code]
+
+    assert threaded.run(size, program) == [[False, True, True, True, 75]] * size
+
+
+@pytest.mark.parametrize("program_polls", [False, True])
+def test_a_request_outlives_an_adapters_run_only_if_the_program_polls(monkeypatch, program_polls):
+    monkeypatch.delenv("MPITRAIN_RUN_DIR")
+    run = stopping.begin_training("self")
+    signal.raise_signal(signal.SIGUSR1)
+    if program_polls:
+        assert mt.should_stop("self")
+    assert run.should_stop()
+    run.end_training(finished=False)
+    assert mt.should_stop("self") == program_polls

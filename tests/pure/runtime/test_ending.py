@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpitrain import config
-from mpitrain.runtime.preemption import ending, outcome
+from mpitrain.runtime.preemption import ending, outcome, timing
 
 
 class Clock:
@@ -24,7 +24,7 @@ class Ranks:
 
     def __init__(self, others=(), rank=0, nodes=1):
         self.rank, self.node_count, self.others = rank, nodes, list(others)
-        self.control = SimpleNamespace(stop=False, save=False)
+        self.control = SimpleNamespace(stop=False, save=False, ending=None)
 
     def all_gather_object(self, o):
         return [o, self.others]
@@ -122,15 +122,15 @@ def test_the_strongest_reason_of_any_rank_or_file_decides(tmp_path, run, others,
 
 def test_a_run_stops_when_the_margin_begins_and_not_before(run):
     made = run(time_limit=600)
-    last = 600 - ending.margin(0.0, 10.0)
+    last = 600 - timing.stop_margin(0.0, 10.0)
     made.look()
     for seconds in (10, 20, last - 1):
         made.clock.now = 1000 + seconds
-        made._looked = made.clock.now - 10  # steps of 10 s
+        made._looked_at = made.clock.now - 10  # steps of 10 s
         made.look()
         assert not made.comm.control.stop, seconds
     made.clock.now = 1000 + last + 1
-    made._looked = made.clock.now - 10
+    made._looked_at = made.clock.now - 10
     made.look()
     assert made.comm.control.stop
     assert made.stopped(1) == 75
@@ -187,16 +187,18 @@ def test_the_interval_is_near_the_least_of_the_expected_time(save, between):
     """
     work = np.linspace(1, 20 * np.sqrt(2 * save * between), 200_000)
     cost = between * np.expm1((work + save) / between) / work
-    found = ending.interval(save, between) - save
+    found = timing.optimal_interval(save, between) - save
     assert np.interp(found, work, cost) < 1.002 * cost.min()
 
 
 def test_the_interval_is_daly_s_where_saves_cost_more_than_failures():
-    assert ending.interval(2000, 1000) == 3000
+    assert timing.optimal_interval(2000, 1000) == 3000
 
 
 def test_saving_by_the_clock_takes_a_small_share_and_loses_half_an_hour_at_most():
-    assert ending.save_interval(1e-5, 1) == ending.LEAST
-    assert ending.save_interval(60, 1) == ending.MOST
-    assert ending.save_interval(300, 1) == 300 / ending.SHARE
-    assert ending.save_interval(5, 500) == pytest.approx(ending.interval(5, 200 * 86400 / 500))
+    assert timing.save_interval(1e-5, 1) == timing.MIN_INTERVAL
+    assert timing.save_interval(60, 1) == timing.MAX_INTERVAL
+    assert timing.save_interval(300, 1) == 300 / timing.SAVE_SHARE
+    assert timing.save_interval(5, 500) == pytest.approx(
+        timing.optimal_interval(5, 200 * 86400 / 500)
+    )

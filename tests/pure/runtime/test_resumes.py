@@ -10,7 +10,7 @@ import torch
 
 import mpitrain as mt
 from mpitrain.cli.launcher import verdict
-from mpitrain.comm.stopping import StopMonitor
+from mpitrain.comm.stopping import begin_training
 from mpitrain.runtime import steps as rank_steps
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.outcome import REQUEUE, STOP
@@ -177,7 +177,7 @@ def stage_from_the_one_before(number):
 def finished_stage(number):
     """As an adapter does. Later starts skip the stage without loading it."""
     train(f"stage{number}", 20 + number)
-    StopMonitor("self").finished()
+    begin_training("self").end_training(finished=True)
 
 
 def best_model_saved_last(number):

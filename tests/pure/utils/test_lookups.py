@@ -11,7 +11,7 @@ import pytest
 from mpitrain.checkpoint.writing import exchange
 from mpitrain.executors.engine import control
 from mpitrain.runtime.preemption import outcome
-from mpitrain.utils import filesystem
+from mpitrain.utils import filesystem, request_files
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def test_the_launcher_reads_the_outcome_that_a_rank_of_another_node_left(nfs):
 
 
 def test_a_request_to_stop_from_another_node_is_heeded(nfs, monkeypatch):
-    monkeypatch.setattr(control, "LOOK_EVERY", 0.0)
+    monkeypatch.setattr(request_files, "POLL_SECONDS", 0.0)
     lane = SimpleNamespace(
         all_reduce=lambda flat, op, what: SimpleNamespace(wait=lambda: None), digest=0
     )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from transformers import TrainerCallback
 
-from mpitrain.executors.engine.control import LOOK_EVERY
+from mpitrain.utils.request_files import POLL_SECONDS
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "jobs"))
 import finetune  # noqa: E402
@@ -31,7 +31,7 @@ class Wait(TrainerCallback):
             (out / "waiting").touch()
             while not (out / "stop").exists():
                 time.sleep(0.1)
-            time.sleep(LOOK_EVERY)  # the file is read no more often
+            time.sleep(POLL_SECONDS)  # the file is read no more often
 
     def on_save(self, args, state, control, **kwargs):
         (out / f"saved.{state.global_step}").touch()

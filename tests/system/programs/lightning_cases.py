@@ -53,7 +53,6 @@ from mpitrain.checkpoint import experiment as experiment_module
 from mpitrain.checkpoint.storage.claims import Claims
 from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.cli.rollback import roll_back
-from mpitrain.comm.stopping import StopMonitor
 from mpitrain.lightning import MPITrainStrategy, last_checkpoint
 from mpitrain.lightning.history import append_history
 from mpitrain.runtime import attempts, launch
@@ -344,7 +343,7 @@ def stop_and_resume(name, method, loader, at, number=signal.SIGUSR1, kind=Module
 
 
 def save_now():
-    with mock.patch.object(StopMonitor, "should_save", side_effect=[True] + [False] * 99):
+    with mock.patch.object(mt.Ending, "should_save", side_effect=[True] + [False] * 99):
         trainer = fit("save-now", Module(), TOP_K)
     assert trainer.code is None and trainer.global_step == STEPS * EPOCHS
     assert Path(trainer.default_root_dir, "stopped-step=1.ckpt").exists()

@@ -97,10 +97,10 @@ def start(source, folder, crash_at=None, signal_at=None):
 
 def forget_stop():
     """A stop request lasts as long as the process, which the next start shares."""
-    while stopping._monitors:
-        stopping._monitors.popitem()[1].finished()
-    if comm.control.ending is not None:
-        comm.control.ending._reset()
+    for each in {comm, *stopping._comms.values()}:
+        if (ending := each.control.ending) is not None:
+            ending.end_training(finished=True)
+            ending._reset()
 
 
 def weights(names):

@@ -7,16 +7,16 @@ import sys
 import time
 
 import mpitrain as mt
-from mpitrain.comm.stopping import StopMonitor
+from mpitrain.comm.stopping import begin_training
 
 how, run_dir = sys.argv[1:]
 comm = mt.init()
 if how == "limit":
     os.environ["MPITRAIN_JOB_END"] = str(int(time.time()) + 60)
-monitor = StopMonitor() if how in ("last step", "no progress") else None
-should_stop = monitor.should_stop if monitor else mt.should_stop
+ending = begin_training() if how in ("last step", "no progress") else None
+should_stop = ending.should_stop if ending else mt.should_stop
 if how == "no progress":
-    monitor.resumed(4)
+    ending.resumed(4)
 
 for step in range(5 if how == "finish" else 10000):
     if step == 3 and comm.rank == comm.size - 1:
@@ -32,4 +32,4 @@ for step in range(5 if how == "finish" else 10000):
         break
 
 if how == "last step":
-    monitor.finished()
+    ending.end_training(finished=True)

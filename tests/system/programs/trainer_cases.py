@@ -39,7 +39,6 @@ from mpitrain.checkpoint import experiment
 from mpitrain.checkpoint.storage.claims import Claims
 from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.cli.rollback import roll_back
-from mpitrain.comm.stopping import StopMonitor
 from mpitrain.runtime import attempts, launch
 from mpitrain.runtime.preemption import resumes
 from mpitrain.transformers import synchronize, train
@@ -247,7 +246,7 @@ def a_stopped_run_resumes_to_the_same_bits():
 
 @case
 def a_request_to_save_is_heeded_within_an_epoch_and_at_its_end():
-    with mock.patch.object(StopMonitor, "should_save", side_effect=[False, True] * 2 + [False] * 9):
+    with mock.patch.object(mt.Ending, "should_save", side_effect=[False, True] * 2 + [False] * 9):
         expected = trained(make("save-now", save_strategy="no"), **DILOCO)
     saved = sorted(path.name for path in (FOLDER / "save-now").glob("checkpoint-*"))
     assert saved == ["checkpoint-2", "checkpoint-4"], saved
