@@ -227,7 +227,7 @@ class Checkpoints:
             self._claims.begin()
         self._pruner = Pruner(self._directory, *self._keep, remove=self._removal,
                               defer=self._removal.run, claims=self._claims)
-        self._background = Background(getattr(self._comm, "timeout", None))
+        self._background = Background(self._comm.timeout)
         self._streams = {}  # name -> of generators that belong to the program
         self._lister = Lister()
         self.skipped = []

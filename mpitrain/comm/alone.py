@@ -7,6 +7,8 @@ works on one process as well.
 import contextlib
 from types import SimpleNamespace
 
+from mpitrain.config import environment
+
 
 class Alone:
     """The only rank."""
@@ -17,9 +19,16 @@ class Alone:
     node_count = 1
     local_rank = 0
     local_size = 1
+    nodes = (0,)
+    thread_safe = False
 
     def __init__(self):
         self.control = SimpleNamespace(stop=False, reason=0, save=False, ending=None)
+
+    @property
+    def timeout(self):
+        """The seconds after which a wait fails."""
+        return environment().timeout
 
     def broadcast_object(self, o, root=0):
         """Return `o`."""

@@ -91,7 +91,7 @@ class Communicator:
         return device.take(self._seat)
 
     @property
-    def _thread_safe(self):
+    def thread_safe(self):
         """Whether another thread may use channels of its own."""
         return self._engine.seat.background
 

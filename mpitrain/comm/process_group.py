@@ -73,7 +73,7 @@ class ProcessGroupComm:
         nccl = "nccl" in backends
         self._channel = Channel(self.rank, self.size, self._group_of, host, nccl, ordered=nccl)
         self.device_backend = "nccl" if nccl else backends
-        self._thread_safe = "cpu:gloo" in backends  # another thread may use a `split` of it
+        self.thread_safe = "cpu:gloo" in backends  # another thread may use a `split` of it
         # torch's MPI backend creates a group only if all ranks of the job ask for it.
         self.can_split = "cpu:mpi" not in backends.split(",") or self.size == dist.get_world_size()
         place = self.rank, self.size

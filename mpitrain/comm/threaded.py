@@ -87,6 +87,7 @@ class Comm:
     """One rank's stand-in for the Communicator."""
 
     debug = False
+    thread_safe = False
 
     def __init__(self, rendezvous: Rendezvous, rank: int, nodes: Sequence[int] = ()) -> None:
         self.rendezvous, self.rank, self.size = rendezvous, rank, rendezvous.size

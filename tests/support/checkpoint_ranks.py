@@ -15,10 +15,13 @@ class ThreadComm:
 
     node = 0
     node_count = 1
+    thread_safe = False
+    timeout = None  # that of the environment
 
     def __init__(self, rank, size, shared):
         self.rank = self.local_rank = rank
         self.size = self.local_size = size
+        self.nodes = (0,) * size
         self.shared = shared
 
     def all_gather_object(self, o):

@@ -32,7 +32,7 @@ from mpitrain.errors import Diverged, SaveFailed
 
 def ranks_by_node(comm: Any) -> list[list[int]]:
     nodes: dict[int, list[int]] = {}
-    for rank, node in enumerate(getattr(comm, "nodes", [0] * comm.size)):
+    for rank, node in enumerate(comm.nodes):
         nodes.setdefault(node, []).append(rank)
     return list(nodes.values())
 

@@ -29,7 +29,9 @@ def refuse(comm):
                          "was not; mode='shared' needs none")
     from mpi4py import MPI
 
-    if not hasattr(comm, "mpi") or MPI.Query_thread() < MPI.THREAD_MULTIPLE:
+    from mpitrain.comm.communicator import Communicator
+
+    if not isinstance(comm, Communicator) or MPI.Query_thread() < MPI.THREAD_MULTIPLE:
         raise UsageError("mode='collective' needs mpitrain.init and MPI_THREAD_MULTIPLE: HDF5 "
                          "calls MPI by itself")
 

@@ -161,7 +161,7 @@ class Gather:
         sharded = {k: entry.path for k, entry in enumerate(task.entries) if entry.held == "shards"}
         divided = {k: entry.path for k, entry in enumerate(task.entries) if entry.held == "pieces"}
         # Whether `sources` may communicate in a thread other than the caller's.
-        self.is_thread_safe = not divided or getattr(comm, "_thread_safe", False)
+        self.is_thread_safe = not divided or comm.thread_safe
         if not (sharded or divided):
             return
         needs_torch = bool(sharded) or isinstance(comm, ProcessGroupComm)

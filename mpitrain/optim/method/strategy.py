@@ -226,7 +226,7 @@ class Strategy:
             return False
         if self.over_nccl:  # it enqueues all phases at once
             return False
-        return getattr(self._comm, "_thread_safe", False) and _are_thread_safe(self.codecs.values())
+        return getattr(self._comm, "thread_safe", False) and _are_thread_safe(self.codecs.values())
 
     def _compress_gradients(self) -> None:
         """Send the buckets of backward through the codecs; without any, they stay dense."""
