@@ -11,7 +11,6 @@ no reason to refuse, and the rank gets new ones, as after a resume on more ranks
 import json
 import os
 import time
-import zlib
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -29,6 +28,7 @@ from mpitrain.config import environment
 from mpitrain.runtime import launch
 from mpitrain.utils import run_clock
 from mpitrain.utils.checkpointable import traits_of
+from mpitrain.utils.digests import exact_digest
 from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import store_of
 
@@ -54,7 +54,7 @@ class LoneResume:
         _loads[path] += 1
         self._key = f"mpitrain generators before load {_loads[path]} from {path} on rank "
         states = rng.capture() | {name: each.capture() for name, each in own_streams.items()}
-        self._digests = {name: zlib.crc32(state) for name, state in states.items()}
+        self._digests = {name: exact_digest(state) for name, state in states.items()}
         if self._group:
             with suppress(RuntimeError):  # the process that served the store has ended
                 store_of(self._group).set(f"{self._key}{self._rank}", json.dumps(self._digests))

@@ -1,24 +1,24 @@
 """Replicas: that every rank holds the same model, at the start and when asked.
 
-`compare` finds out before anything is overwritten; `broadcast_parameters` makes equal. In every
+`comparison` finds out before anything is overwritten; `broadcast_parameters` makes equal. In every
 step gradients do that, and `buffers` for what is no parameter.
 """
 
 import contextlib
-import hashlib
 import re
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import torch
 
+from mpitrain.comm.comparison import check_equal, differing_names
 from mpitrain.comm.world import current
-from mpitrain.errors import Disagreement, UsageError
+from mpitrain.errors import UsageError
 from mpitrain.executors.runners.spans import check_one
 from mpitrain.utils import flatten, subclasses
-from mpitrain.utils.digests import digest, holds_floats
+from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.subclasses import holds_floats
 
 IN_PLACE_BYTES = 1 << 20  # from this size on, packing a tensor with others saves little time
 ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # of a function, say: another one on each rank
@@ -51,8 +51,9 @@ def broadcast_named(named, comm, root):
     for name, x in named:
         if x.layout is torch.strided:
             check_one(x, f"broadcast of {name}")
-    compare([(f"tensor {name}", f"{tuple(x.shape)} of {x.dtype}") for name, x in named], comm,
-            "; broadcast_parameters needs the same names, shapes and dtypes on all ranks")
+    layouts = [(f"tensor {name}", f"{tuple(x.shape)} of {x.dtype}") for name, x in named]
+    check_equal(layouts, comm,
+                "; broadcast_parameters needs the same names, shapes and dtypes on all ranks")
     _broadcast([x for _, x in named], comm, root)
 
 
@@ -211,8 +212,8 @@ def average_parameters(model: torch.nn.Module, comm: Comm | None = None) -> None
         raise UsageError(f"model={model!r:.60}: give a torch.nn.Module")
     tensors, comm = dict([*model.named_parameters(), *model.named_buffers()]), comm or current()
     quantized = {name: x for name, x in tensors.items() if subclasses.is_quantized(x)}
-    digests = {name: digest(x) for name, x in quantized.items() if not holds_floats(x)}
-    if found := differing(digests, comm):
+    digests = {name: sketch_digest(x) for name, x in quantized.items() if not holds_floats(x)}
+    if found := differing_names(digests, comm):
         raise UsageError(f"{found[0]!r} differs between ranks, and its quantized codes have no "
                          "mean: average the model before you quantize it")
     average_differing(tensors, comm)
@@ -220,20 +221,11 @@ def average_parameters(model: torch.nn.Module, comm: Comm | None = None) -> None
 
 def average_differing(tensors: Mapping[str, torch.Tensor], comm: Comm) -> list[str]:
     """Average the floating-point tensors that differ; return their names. Collective."""
-    found = differing({name: digest(x) for name, x in tensors.items() if holds_floats(x)}, comm)
-    compare([fact for name in found for fact in _tensor_facts(repr(name), tensors[name])], comm)
+    digests = {name: sketch_digest(x) for name, x in tensors.items() if holds_floats(x)}
+    found = differing_names(digests, comm)
+    check_equal([fact for name in found for fact in _tensor_facts(repr(name), tensors[name])], comm)
     average_tensors([tensors[name] for name in found], comm)
     return found
-
-
-def differing(digests: Mapping[str, int], comm: Comm) -> list[str]:
-    """Return the names that all ranks have, but not with the same digest. Collective."""
-    first = comm.broadcast_object(digests)
-    flags = [[name not in digests, digests.get(name) != value] for name, value in first.items()]
-    if flags:
-        flags = comm.all_reduce(torch.tensor(flags, device="cpu").float(), "max").tolist()
-    pairs = zip(first, flags, strict=True)
-    return [name for name, (missing, differs) in pairs if differs and not missing]
 
 
 def names(model, params):
@@ -269,44 +261,3 @@ def _tensor_facts(subject, tensor):
             (f"the device of {subject}", tensor.device.type),
             (f"the dtype of {subject}", str(tensor.dtype).removeprefix("torch.")),
             (f"the stride of {subject}", str(strides))]
-
-
-def bits(names, params):
-    """Return facts about the values: the SHA-1 of each parameter's bytes."""
-    return [(f"the digest of parameter {name!r}",
-             hashlib.sha1(x.detach().contiguous().view(-1).view(torch.uint8).cpu().numpy())
-             .hexdigest()[:12])
-            for name, p in zip(names, params, strict=True) for x in subclasses.data_of(p)]
-
-
-def compare(found, comm, remedy=""):
-    """Raise Disagreement on every rank if the facts differ between ranks. Collective.
-
-    It names last the first rank that has others than most. remedy: what the message ends with.
-    Cost: one all-gather of 32 bytes; only if they differ, a broadcast of one rank's facts.
-    """
-    digests = comm.all_gather_object(hashlib.sha256(repr(found).encode()).digest())
-    if len(set(digests)) == 1:
-        return
-    usual = digests.index(Counter(digests).most_common(1)[0][0])
-    theirs = comm.broadcast_object(found, root=usual)
-    for rank, difference in enumerate(comm.all_gather_object(_difference(theirs, found))):
-        if difference is not None:
-            subject, right, wrong = difference
-            raise Disagreement(f"{subject} is {right} on rank {usual} and {wrong} on rank {rank}"
-                               f"{remedy}")
-
-
-def _difference(first, mine):
-    """Return (subject, `first`'s value, this rank's) of the first fact that differs, or None."""
-    for (subject, theirs), (other, value) in zip(first, mine, strict=False):
-        if subject != other:
-            return subject, theirs, f"missing (it has {other} instead)"
-        if theirs != value:
-            return subject, theirs, value
-    if len(first) > len(mine):
-        return *first[len(mine)], "missing"
-    if len(first) < len(mine):
-        subject, value = mine[len(first)]
-        return subject, "missing", value
-    return None

@@ -11,12 +11,10 @@ A loader over `mt.Sampler` is checked in the first steps, by `optim.consistency`
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 from weakref import WeakValueDictionary
-from zlib import crc32
 
 import numpy
 import torch
@@ -31,6 +29,7 @@ from torch.utils.data import (
 
 from mpitrain.comm import ranks
 from mpitrain.errors import Disagreement
+from mpitrain.utils.digests import differing_ranks, exact_digest
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.refusals import refuse
 
@@ -62,7 +61,7 @@ def check_data(loader: Any, comm: Any = None) -> None:
     elif type(sampler) is RandomSampler:
         _compare(group, "", data and f"{data} {_generator_checksum(sampler)}")
     elif type(sampler) is WeightedRandomSampler:  # zero weights may select each rank's shard
-        weights = crc32(sampler.weights.detach().cpu().numpy().tobytes())
+        weights = exact_digest(sampler.weights)
         _compare(group, "", data and f"{data} {_generator_checksum(sampler)} {weights}")
     else:  # with any other sampler, each rank may hold a shard of its own
         divides = isinstance(sampler, DistributedSampler) or hasattr(sampler, "global_batch")
@@ -70,7 +69,7 @@ def check_data(loader: Any, comm: Any = None) -> None:
 
 
 def _generator_checksum(sampler: RandomSampler | WeightedRandomSampler) -> int:
-    return crc32((sampler.generator or torch.default_generator).get_state().numpy().tobytes())
+    return exact_digest((sampler.generator or torch.default_generator).get_state())
 
 
 def note(dataset: Any, rank: int, size: int) -> None:
@@ -92,7 +91,7 @@ def take_noted(comm: Group) -> str:
 def _compare(comm: Group, divided: str, whole: str) -> None:
     """Raise if `divided` differs between ranks, or `whole` is the same; '' is unknown."""
     all_divided, all_whole = zip(*comm.all_gather_object((divided, whole)), strict=True)
-    read_same_batches = whole != "" and len(set(all_whole)) == 1
+    read_same_batches = whole != "" and not differing_ranks(all_whole)
     if read_same_batches and comm.size > 1:
         refuse(
             "same_batches",
@@ -106,11 +105,11 @@ def _compare(comm: Group, divided: str, whole: str) -> None:
 
 def describe_different_data(digests: Sequence[str]) -> str:
     """Return the fault and its remedies if the ranks' `digests` differ, or else ''."""
-    other = _find_differing_rank(digests)
-    if other is None:
+    others = differing_ranks([each or None for each in digests])
+    if not others:
         return ""
     return (
-        f"rank {other} does not train on the data of rank 0: if each rank made its own random "
+        f"rank {others[0]} does not train on the data of rank 0: if each rank made its own random "
         "split, one validates on what another trains on. Use the same seed on all ranks: "
         "random_split(dataset, lengths, torch.Generator().manual_seed(0)), or seed torch, numpy "
         "and Python's random before splitting. If each rank has data of its own, read all of it "
@@ -118,31 +117,18 @@ def describe_different_data(digests: Sequence[str]) -> str:
     )
 
 
-def _find_differing_rank(digests: Sequence[str]) -> int | None:
-    """Return the first rank whose digest is known to differ from rank 0's; '' is unknown."""
-    if not digests[0]:
-        return None
-    for rank, data in enumerate(digests):
-        if data and data != digests[0]:
-            return rank
-    return None
-
-
 def digest(dataset: Any) -> str:
     """Return a digest of the data, or '' if it has nothing to compare. Local."""
-    hasher = hashlib.sha1()
-    known = False
+    digests = []
     try:
         for table in _tables(dataset):
             rows = numpy.linspace(0, len(table) - 1, min(ROWS, len(table))).astype(int)
             table = table.detach() if isinstance(table, torch.Tensor) else table
             values = numpy.stack([numpy.asarray(table[row]) for row in rows.tolist()])
-            hasher.update(f"{len(table)} {values.dtype} {values.shape}".encode())
-            hasher.update(values.tobytes())
-            known = True
+            digests.append(exact_digest(len(table), values.dtype, values.shape, values.tobytes()))
     except Exception:  # a dataset may hold anything, and a diagnostic must not end the run
         return ""
-    return hasher.hexdigest() if known else ""
+    return str(exact_digest(digests)) if digests else ""
 
 
 def _tables(dataset: Any) -> Iterator[Any]:

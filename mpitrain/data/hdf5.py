@@ -11,7 +11,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, groupby, pairwise
 from typing import Any, NamedTuple
-from zlib import crc32
 
 import numpy
 import torch
@@ -24,6 +23,7 @@ from mpitrain.data.hdf5_files import OPEN_FILES, FileLayout, OpenFile, open_file
 from mpitrain.data.hdf5_names import find_backward_joins
 from mpitrain.errors import UsageError
 from mpitrain.utils import refusals
+from mpitrain.utils.digests import differing_ranks, exact_digest
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.user_code import warn
@@ -554,13 +554,11 @@ def _scan(
 def _check_same_arguments(comm: Group, names: list[str], options: ScanOptions) -> None:
     """Raise UsageError on all ranks unless they scan the same files. Collective."""
     arguments = names, options.keys, options.sample_per_file, options.stage
-    digests = _gather(comm, lambda: crc32(ascii(arguments).encode()))
-    for rank, digest in enumerate(digests):
-        if digest != digests[0]:
-            raise UsageError(
-                f"rank {rank} has other paths or keys than rank 0, or only one of them has stage "
-                "or sample_per_file; pass the same on all ranks, or leave out comm"
-            )
+    if others := differing_ranks(_gather(comm, lambda: exact_digest(arguments))):
+        raise UsageError(
+            f"rank {others[0]} has other paths or keys than rank 0, or only one of them has stage "
+            "or sample_per_file; pass the same on all ranks, or leave out comm"
+        )
 
 
 def _scan_share(paths: list[str], all_paths: list[str], options: ScanOptions) -> list[ScannedFile]:

@@ -61,9 +61,9 @@ from mpitrain.runtime.preemption.ending import Ending
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
-from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.log import get_logger
-from mpitrain.utils.subclasses import values_of
+from mpitrain.utils.subclasses import has_mean, values_of
 from mpitrain.utils.torch_compat import module_metadata
 
 from . import internals, loading, restart
@@ -731,7 +731,9 @@ class MPITrainStrategy(DDPStrategy):
     def _keep_only_overwritten(self, weights: Mapping[str, torch.Tensor]) -> None:
         """Reduce `_trained` to the weights that hooks have changed since `_before_train_end`."""
         for name in list(self._trained):
-            if name not in weights or digest(weights[name]) == digest(self._trained[name]):
+            if name not in weights or sketch_digest(weights[name]) == sketch_digest(
+                self._trained[name]
+            ):
                 del self._trained[name]
 
     def _has_changed_since_save(self) -> bool:

@@ -18,19 +18,19 @@ from zlib import crc32
 import numpy
 import torch
 
-from mpitrain.comm import replicas
+from mpitrain.comm.comparison import check_equal
 from mpitrain.data import checks
 from mpitrain.errors import Disagreement
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.step_checks import Faults
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.utils import refusals
-from mpitrain.utils.digests import are_close, has_mean, sketch
+from mpitrain.utils.digests import are_close, sketch
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.gpu_streams import HostCopy
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.subclasses import values_of
+from mpitrain.utils.subclasses import has_mean, values_of
 from mpitrain.utils.torch_compat import disable_dynamo, scale_if_any
 from mpitrain.utils.user_code import warn
 
@@ -320,7 +320,7 @@ class ConsistencyCheck:
         sync: SchedulerSync,
         drift: DriftCheck,
     ) -> None:
-        compare = partial(replicas.compare, comm=comm, remedy=f": {REMEDY}")
+        compare = partial(check_equal, comm=comm, remedy=f": {REMEDY}")
         self.hyperparameters = Hyperparameters(optimizer, compare)
         self._drift = drift
         self._gradients = gradients

@@ -13,6 +13,7 @@ from torch.utils.hooks import unserializable_hook
 from mpitrain import compressors, trace
 from mpitrain.comm import replicas
 from mpitrain.comm.announcing import FirstStep
+from mpitrain.comm.comparison import check_equal
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.control import Control
@@ -93,7 +94,7 @@ class ModelTensors:
             for number, group in enumerate(self.optimizer.param_groups)
         ]
         optimizer = SimpleNamespace(param_groups=groups) if first_group else self.optimizer
-        replicas.compare(replicas.facts(self.model, optimizer, self.names, options), comm)
+        check_equal(replicas.facts(self.model, optimizer, self.names, options), comm)
 
     def new_tensors(self, old: "ModelTensors | None" = None) -> dict[str, torch.Tensor]:
         """Return the initialized tensors that were lazy in `old`, or not in its optimizer."""

@@ -19,7 +19,7 @@ import torch
 from typing_extensions import Unpack
 
 from mpitrain import trace
-from mpitrain.comm import replicas
+from mpitrain.comm import comparison, replicas
 from mpitrain.comm.metered import metered
 from mpitrain.comm.world import current
 from mpitrain.compressors.stats import Meter, Traffic
@@ -89,7 +89,7 @@ class _ParameterCheck:
     def _compare(self, parts: Coordinator) -> None:
         self._unchecked_steps = 0
         gradients = parts.gradients
-        replicas.compare(replicas.bits(gradients.names, gradients.params), self._comm)
+        comparison.check_equal_bits(gradients.names, gradients.params, self._comm)
 
 
 class _EmptyStateDict(NamedTuple):

@@ -19,7 +19,6 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
-from zlib import crc32
 
 import torch
 from torch import Tensor, nn
@@ -29,7 +28,7 @@ from mpitrain.data import checks
 from mpitrain.executors.engine.control import FINGERPRINTS
 from mpitrain.optim.step_checks import Faults
 from mpitrain.utils import refusals
-from mpitrain.utils.digests import sketch
+from mpitrain.utils.digests import exact_digest, sketch
 from mpitrain.utils.gpu_streams import HostCopy, is_capturing
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.torch_compat import never_compile, tree_leaves
@@ -120,8 +119,8 @@ class SameBatchesCheck:
         if self._steps != LAST_STEP - 1 or recorder is None:
             return
         if not self._gradients and recorder.generators:
-            after = _checksum(_generator_states(self._device))
-            self._generators = after if after != _checksum(recorder.generators) else 0
+            after = exact_digest(*_generator_states(self._device))
+            self._generators = after if after != exact_digest(*recorder.generators) else 0
         if type(grad) is Tensor and grad.layout is torch.strided:
             summary = torch.stack([grad.detach().norm(), grad.detach().sum()])
             self._gradients[index] = HostCopy(summary)
@@ -147,12 +146,12 @@ class SameBatchesCheck:
         summaries = [summary.result().abs().tolist() for summary in self._gradients.values()]
         norm = sum(norm for norm, _ in summaries)
         total = sum(total for _, total in summaries)
-        by_step = [_checksum([x.result() for x in step]) for step in self._inputs if step]
+        by_step = [exact_digest(*(x.result() for x in step)) for step in self._inputs if step]
         is_constant = len(by_step) > 1 and len(set(by_step)) == 1
         if is_constant or not 0 < norm < torch.inf:
             return
-        inputs = crc32(repr(by_step).encode()) if len(by_step) > 1 else 0
-        gradients = crc32(f"{norm:.4e} {total:.4e}".encode())  # a GPU need not be deterministic
+        inputs = exact_digest(by_step) if len(by_step) > 1 else 0
+        gradients = exact_digest(f"{norm:.4e} {total:.4e}")  # a GPU need not be deterministic
         self._seen = Seen(inputs, gradients, self._generators)
         self._comm.control.fingerprint = (inputs or gradients) % FINGERPRINTS
 
@@ -190,10 +189,6 @@ def _generator_states(device: torch.device) -> list[Tensor]:
     if device.type == "cuda" and not is_capturing():
         return [torch.get_rng_state(), torch.cuda.get_rng_state(device)]
     return [torch.get_rng_state()]
-
-
-def _checksum(tensors: Sequence[Tensor]) -> int:
-    return crc32(repr([tensor.tolist() for tensor in tensors]).encode())
 
 
 def _remove_filter(entry: Any) -> None:

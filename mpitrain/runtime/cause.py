@@ -37,7 +37,7 @@ _ABORTED = re.compile(r"^(?:Abort\(\d+\) on node|MPI_ABORT was invoked on rank)"
 # what an error begins with that every rank raises because of one: see `checkpoint.agree`
 _SHARED = re.compile(r"\brank (\d+) of \d+: ")
 # and where they have compared something: named last is the one that differs from most; see
-# `replicas.compare` and `executors.watchdog.blame`
+# `comparison.check_equal` and `executors.watchdog.blame`
 _COMPARED = re.compile(r"(?: on rank \d+ and .*? on|\brank \d+ is in .*?,) rank (\d+)", re.S)
 ENDED_EARLY = ("rank {} had ended its program; every rank must make the same number of steps and "
                "collective calls")

@@ -29,10 +29,10 @@ from mpitrain.errors import Mismatch, UsageError
 from mpitrain.shared_run.schedule import ScheduleCheck
 from mpitrain.synchronizers.inner.master_weights import find_copies
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.optimizer_list import is_zero
-from mpitrain.utils.subclasses import has_only_codes, is_wrapper, values_of
+from mpitrain.utils.subclasses import has_mean, has_only_codes, is_wrapper, values_of
 
 RATES = "lr", "initial_lr"  # options that each job sets itself
 
@@ -118,7 +118,7 @@ class Learner:
         return all(x.isfinite().all() for x in self.trained.values())
 
     def digests(self) -> list[int]:
-        return [digest(flat_on_host(x)) for x in self.trained.values()]
+        return [sketch_digest(flat_on_host(x)) for x in self.trained.values()]
 
     def take_loaded_path(self) -> str | None:
         """Return the run's checkpoint that the model has loaded since the last call, if any."""

@@ -22,7 +22,7 @@ from mpitrain.shared_run.learner import Learner, flat_on_host
 from mpitrain.shared_run.member import BadDelta, Delta, reading_delta
 from mpitrain.synchronizers import DiLoCo
 from mpitrain.synchronizers.local_steps.replica import wide_dtype
-from mpitrain.utils.digests import digest
+from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.torch_compat import unwrapped_name
 
 CHUNK = 1 << 18  # elements, which stay in the CPU's cache; part of the stored format
@@ -32,7 +32,7 @@ ENTRY = struct.Struct("<qI")
 def _checksum(flat: Tensor) -> int:
     """Sums of 8-byte words are several times as fast as those of bytes, or CRC32."""
     is_whole = flat.nbytes and flat.nbytes % 8 == 0
-    return digest(flat.view(torch.int64) if is_whole else flat)
+    return sketch_digest(flat.view(torch.int64) if is_whole else flat)
 
 
 @dataclass
@@ -59,7 +59,7 @@ class Chunk:
             message = values.view(torch.uint8)
         else:
             if with_seed := compressors.traits_of(codec).with_seed:
-                codec = with_seed(digest(values))
+                codec = with_seed(sketch_digest(values))
             if codec.feedback and not final:
                 self.residual = torch.empty_like(values)
             message = values.new_zeros(codec.length(len(values)), dtype=torch.uint8)

@@ -54,11 +54,10 @@ from mpitrain.runtime.preemption.lifecycle import REQUEUE
 from mpitrain.transformers import checkpoints, internals
 from mpitrain.transformers.output_dir import OutputDir
 from mpitrain.transformers.resume import Start, export_state, restore_state, say, stream_position
-from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import reshard, shard_of
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.private_names import is_available, require
-from mpitrain.utils.subclasses import values_of
+from mpitrain.utils.subclasses import has_mean, values_of
 from mpitrain.utils.torch_compat import unwrapped_name
 
 LOG = get_logger(__name__)

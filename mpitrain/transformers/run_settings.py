@@ -35,8 +35,8 @@ from mpitrain.checkpoint import settings
 from mpitrain.checkpoint.experiment import Experiment, OnResume, Refused
 from mpitrain.transformers.checkpoints import uses_fsdp2
 from mpitrain.transformers.internals import GPU_COUNT, MODEL_SOURCE
-from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import is_dtensor
+from mpitrain.utils.subclasses import has_mean
 
 # Refused ALWAYS; a change APPLIES.
 TRAINING_ARGUMENTS = [

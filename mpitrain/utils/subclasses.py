@@ -97,6 +97,23 @@ def has_only_codes(value: Any) -> bool:
     return all((x.shape, x.dtype) != (value.shape, value.dtype) for x in data_of(value))
 
 
+def has_mean(tensor: Tensor) -> bool:
+    """Return whether `tensor` holds floats and is a plain tensor or `Parameter`."""
+    return type(tensor.data) is Tensor and holds_floats(tensor)
+
+
+def holds_floats(tensor: Tensor) -> bool:
+    """Return whether a tensor of any subclass has floats that can be averaged."""
+    tensor = values_of(tensor)
+    if is_wrapper(tensor):  # a frozen one may implement only the operators of a forward pass
+        return tensor.requires_grad and not has_only_codes(tensor)
+    dispatches = type(tensor.data).__torch_dispatch__ is not Tensor.__torch_dispatch__
+    if dispatches or torch.nn.parameter.is_lazy(tensor):
+        return False
+    dense = tensor.layout is torch.strided and not tensor.is_meta
+    return dense and (tensor.is_floating_point() or tensor.is_complex())
+
+
 def plain_values(tensor: Tensor) -> Tensor:
     """Return the elements in a tensor with memory. It is a copy if `values_of` finds none."""
     tensor = values_of(tensor)

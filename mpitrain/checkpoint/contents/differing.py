@@ -5,7 +5,6 @@ Of the parameters that training keeps equal and their optimizer state, the ranks
 and every byte only if the samples differ. Buffers and other parameters are compared whole.
 """
 
-import zlib
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -22,7 +21,7 @@ from mpitrain.checkpoint.format.rawbytes import bytes_of
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Disagreement, SaveFailed
 from mpitrain.utils.checkpointable import traits_of
-from mpitrain.utils.digests import digest
+from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.dtensors import shard_position
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.refusals import is_allowed
@@ -224,9 +223,9 @@ def _compare(comm: Any, values: Mapping[Any, Any]) -> list[Any]:
 
 def checksum(value: Any) -> int:
     if is_quantized(value):
-        return digest(value)
+        return sketch_digest(value)
     if not isinstance(value, torch.Tensor):
-        return zlib.crc32(per_rank.Row(value, "/model").digest)
+        return per_rank.Row(value, "/model").digest
     data = bytes_of(plain_values(value), 0, value.nbytes) if value.nbytes else b""
     return hash((*value.shape, *bulk.sums(data, BLOCK)))
 

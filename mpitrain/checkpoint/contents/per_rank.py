@@ -4,7 +4,6 @@ Rank 0's state is always in the documents. If another rank's differs, /per_rank 
 rank, in the format that `layout` describes.
 """
 
-import hashlib
 import json
 import math
 from collections import deque
@@ -24,6 +23,7 @@ from mpitrain.checkpoint.reading.opening import Index
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils.checkpointable import checkpointable, has_full_state
+from mpitrain.utils.digests import exact_digest
 from mpitrain.utils.optimizer_list import is_zero
 from mpitrain.utils.subclasses import is_quantized
 
@@ -153,12 +153,9 @@ class Row:
             check_plain(tensor, path)
             header["tensors"].append([path, dtype_name(tensor, path)[0], list(tensor.shape)])
             self._buffers.append(bytes_of(tensor, 0, tensor.nbytes) if tensor.nbytes else b"")
-        digest = hashlib.sha256(json.dumps(header, sort_keys=True).encode())
-        for buffer in self._buffers:
-            digest.update(buffer)
+        self.digest = exact_digest(json.dumps(header, sort_keys=True), *self._buffers)
         text = json.dumps(header).encode()
         self._buffers.insert(0, len(text).to_bytes(LENGTH_BYTES, "little") + text)
-        self.digest = digest.digest()
         self.nbytes = sum(map(len, self._buffers))
 
     def find_nan(self, trained: Collection[str]) -> list[str]:

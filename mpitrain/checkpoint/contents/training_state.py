@@ -85,5 +85,5 @@ class TrainingState:
         return restore
 
 
-def _digest(state: Any) -> bytes:
+def _digest(state: Any) -> int:
     return per_rank.Row(state, "state").digest

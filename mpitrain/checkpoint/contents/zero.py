@@ -9,7 +9,6 @@ import time
 from contextlib import ExitStack, suppress
 from typing import Any
 from weakref import WeakKeyDictionary
-from zlib import crc32
 
 import torch.distributed as dist
 
@@ -17,7 +16,7 @@ from mpitrain.checkpoint import inexact
 from mpitrain.checkpoint.agree import works_alone
 from mpitrain.errors import UsageError
 from mpitrain.utils import run_clock
-from mpitrain.utils.digests import digest
+from mpitrain.utils.digests import exact_digest, sketch_digest
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.torch_compat import consolidated_shards, store_of, to_cpu
 
@@ -57,8 +56,8 @@ def zero_state_dict(optimizer: Any) -> dict[str, Any]:
 
 def _key_of_save(optimizer: Any) -> str:
     """The ranks of one save have equal weights, which tell it from earlier saves."""
-    digests = [digest(param) for param in parameters_of(optimizer)]
-    return f"{KEY} {crc32(repr(digests).encode())}"
+    digests = [sketch_digest(param) for param in parameters_of(optimizer)]
+    return f"{KEY} {exact_digest(digests)}"
 
 
 def _others_gather(store: Any, key: str, seconds: float) -> bool:

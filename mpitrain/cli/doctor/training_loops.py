@@ -4,7 +4,6 @@ A rank has the same batch in every step, so the reference does not depend on a l
 """
 
 import importlib
-import zlib
 from collections import Counter
 from collections.abc import Callable
 from functools import cache, partial
@@ -18,6 +17,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 import mpitrain as mt
+from mpitrain.utils.digests import differing_ranks, exact_digest
 
 WIDTH = 130  # fills neither the last block of int8 nor the last shard
 PERIOD, SAVE_STEP, LAST_STEP = 2, 4, 6
@@ -190,8 +190,8 @@ def reference(size: int, shards: int, period: int, steps: int) -> list[Tensor]:
 
 def first_differing_rank(comm: Any, weights: list[Tensor]) -> int | None:
     """Return the first rank whose CPU tensors are not rank 0's. Collective."""
-    digests = comm.all_gather_object([zlib.crc32(x.numpy().tobytes()) for x in weights])
-    return next((rank for rank, digest in enumerate(digests) if digest != digests[0]), None)
+    others = differing_ranks(comm.all_gather_object(exact_digest(*weights)))
+    return others[0] if others else None
 
 
 def check(comm: Any, loop: str, method: str, folder: Path) -> tuple[str, str]:

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.optim.optimizer import Optimizer
 
 from mpitrain.compressors.error_feedback import ParamState, ResidualBuffer
-from mpitrain.utils.digests import digest
+from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.dtensors import shard_of
 from mpitrain.utils.optimizer_list import parameters_of
 from mpitrain.utils.torch_compat import version_of
@@ -41,7 +41,8 @@ class DiscardedGradients:
 
     def _version(self, param: Tensor) -> tuple[int, int]:
         """A write through `.data` does not advance torch's version counter."""
-        return version_of(param), 0 if id(param) in self._optimized else digest(shard_of(param))
+        digest = 0 if id(param) in self._optimized else sketch_digest(shard_of(param))
+        return version_of(param), digest
 
     def before_step(self, optimizer: Optimizer) -> None:
         self._has_optimizer = True

@@ -13,9 +13,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from mpitrain import compressors, synchronizers
+from mpitrain.comm.comparison import check_equal, differing_names
 from mpitrain.comm.metered import metered
 from mpitrain.comm.process_group import comm_of
-from mpitrain.comm.replicas import broadcast_named, compare, differing
+from mpitrain.comm.replicas import broadcast_named
 from mpitrain.compressors.stats import Meter
 from mpitrain.config import check_choice
 from mpitrain.errors import UsageError
@@ -29,7 +30,7 @@ from mpitrain.optim.method.strategy import Strategy
 from mpitrain.runtime import handled
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.utils.checkpointable import Checkpointable
-from mpitrain.utils.digests import digest
+from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard, shard_of
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import has_known_step, state_holders
@@ -164,8 +165,10 @@ class FSDPState(RegisteredMethod):
         for name, param in self._dtensors.items():
             form = f"{tuple(param.shape)} of {param.dtype}, requires_grad={param.requires_grad}"
             facts.append((f"parameter {name!r}", form))
-        compare(facts, comm, "; a group of replicas has the ranks with the same shard of one model")
-        names = differing({name: digest(shard) for name, shard in self._shards.items()}, comm)
+        remedy = "; a group of replicas has the ranks with the same shard of one model"
+        check_equal(facts, comm, remedy)
+        digests = {name: sketch_digest(shard) for name, shard in self._shards.items()}
+        names = differing_names(digests, comm)
         broadcast_named([(name, self._shards[name]) for name in names], comm, 0)
 
     def _follow_shards(self) -> None:

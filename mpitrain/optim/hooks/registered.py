@@ -29,7 +29,7 @@ import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from mpitrain import compressors, trace
-from mpitrain.comm import replicas
+from mpitrain.comm.comparison import check_equal
 from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import MPITrainUserWarning, ResultWarning, UsageError
 from mpitrain.optim.consistency import Sample
@@ -152,7 +152,7 @@ class RegisteredMethod:
     def _compare_options(self, comm: Any) -> None:
         given = {"scaler": self._scaler is not None, "optimizer": self._optimizer is not None}
         facts = {**self._options, **given}
-        replicas.compare([(name, repr(value)) for name, value in facts.items()], comm)
+        check_equal([(name, repr(value)) for name, value in facts.items()], comm)
 
     def _check_rounds_keep_step(self) -> None:
         """Refuse a synchronizer that replaces `optimizer.step()` but has not declared it."""

@@ -19,20 +19,21 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from mpitrain.comm.comparison import differing_names
 from mpitrain.comm.metered import metered
-from mpitrain.comm.replicas import average_tensors, differing
+from mpitrain.comm.replicas import average_tensors
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.synchronizers.local_steps.exit_check import ExitCheck
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.rounds import JobRounds, Rounds
-from mpitrain.utils.digests import are_close, digest, holds_floats, sketch
+from mpitrain.utils.digests import are_close, sketch, sketch_digest
 from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import extent_of, memory_of
 from mpitrain.utils.gpu_threads import gpu_type
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.subclasses import is_wrapper
+from mpitrain.utils.subclasses import holds_floats, is_wrapper
 from mpitrain.utils.torch_compat import unwrapped_name
 
 Named = Mapping[str, Tensor]
@@ -92,7 +93,7 @@ class ModelAverage:
             raise UsageError("optimizer.step() inside averaged_model(): end that block first")
         if self._initial is None and self._rounds.local:
             others = self._params.keys() - self._trained.keys()
-            self._initial = {name: digest(self._params[name]) for name in others}
+            self._initial = {name: sketch_digest(self._params[name]) for name in others}
 
     @contextmanager
     def temporarily(self, within_step: bool = False) -> Iterator[None]:
@@ -169,8 +170,8 @@ class ModelAverage:
             return False
         is_valid = list(tensors) == list(self._inputs) and all(
             tensor is self._params[name]
-            and digest(tensor) == self._inputs[name]
-            and digest(self._replica[name]) == self._digests[name]
+            and sketch_digest(tensor) == self._inputs[name]
+            and sketch_digest(self._replica[name]) == self._digests[name]
             for name, tensor in tensors.items()
         )
         return all(self._comm.all_gather_object(is_valid))
@@ -197,11 +198,11 @@ class ModelAverage:
         """Return the weights to continue from, where the model holds others. Local."""
         return {
             name: {
-                "replaces": digest(memory_of(self._tensors[name])),
+                "replaces": sketch_digest(memory_of(self._tensors[name])),
                 "values": self._replica[name],
             }
             for name in self._unchanged(self._replica)
-            if digest(self._replica[name]) != self._digests[name]
+            if sketch_digest(self._replica[name]) != self._digests[name]
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -214,7 +215,9 @@ class ModelAverage:
         tensors = {unwrapped_name(name): tensor for name, tensor in named.items()}
         state = {unwrapped_name(name): saved for name, saved in state.items()}
         names = tensors.keys() & state.keys()
-        if names := {n for n in names if digest(memory_of(tensors[n])) == state[n]["replaces"]}:
+        if names := {
+            n for n in names if sketch_digest(memory_of(tensors[n])) == state[n]["replaces"]
+        }:
             with self._training_mode():
                 _write(tensors, {name: state[name]["values"] for name in names})
 
@@ -240,7 +243,7 @@ class ModelAverage:
             self._average_for_evaluation(apart, within_step)
             if buffers_differ:
                 self._buffers.synchronize()
-        self._digests = {name: digest(memory_of(tensor)) for name, tensor in tensors.items()}
+        self._digests = {name: sketch_digest(memory_of(tensor)) for name, tensor in tensors.items()}
         self._tensors = tensors
         self._sketches = _sketch_rounded(tensors, mergeable, frozen=apart.keys() - trainable.keys())
 
@@ -258,7 +261,7 @@ class ModelAverage:
 
     def _average_for_evaluation(self, apart: Named, within_step: bool) -> None:
         """Note what `average` needs to take this mean for the end of the round."""
-        self._inputs = {name: digest(param) for name, param in apart.items()}
+        self._inputs = {name: sketch_digest(param) for name, param in apart.items()}
         tensors = {name: param.data for name, param in apart.items()}
         saves = self._rounds.cheap_saves
         if saves is None or self._rounds.level and not within_step:  # no round is left to end
@@ -313,9 +316,9 @@ class ModelAverage:
         """Return the parameters that differ between ranks and are to be averaged. Collective."""
         if self._comm.size == 1:
             return {}
-        digests = {name: digest(param) for name, param in self._params.items()}
-        names = differing(digests, self._comm)
-        per_rank = differing(self._initial or digests, self._comm) if names else []
+        digests = {name: sketch_digest(param) for name, param in self._params.items()}
+        names = differing_names(digests, self._comm)
+        per_rank = differing_names(self._initial or digests, self._comm) if names else []
         apart = {}
         for name in names:
             param = self._params[name]
@@ -328,7 +331,7 @@ class ModelAverage:
         return [n for n, x in self._tensors.items() if n in among and self._holds_mean(n, x)]
 
     def _holds_mean(self, name: str, tensor: Tensor) -> bool:
-        if digest(memory_of(tensor)) == self._digests[name]:
+        if sketch_digest(memory_of(tensor)) == self._digests[name]:
             return True
         if name not in self._sketches:
             return False
@@ -337,8 +340,8 @@ class ModelAverage:
 
     def buffers_differ(self) -> bool:
         """Say whether any buffer that is to be equal differs between ranks. Collective."""
-        digests = {name: digest(memory_of(x)) for name, x in self._named_buffers().items()}
-        return bool(digests) and bool(differing(digests, self._comm))
+        digests = {name: sketch_digest(memory_of(x)) for name, x in self._named_buffers().items()}
+        return bool(digests) and bool(differing_names(digests, self._comm))
 
     def _named_buffers(self) -> Named:
         return {f"buffer {index}": buffer for index, buffer in enumerate(self._buffers.tensors())}

@@ -58,7 +58,7 @@ from mpitrain.synchronizers.protocol import resolve_between, traits_of
 from mpitrain.synchronizers.rounds import EveryStep, JobGroup, NodeGroups, Rounds, Tools
 from mpitrain.transports.bsp import BSP
 from mpitrain.transports.compressed import CompressedTransport
-from mpitrain.utils.digests import digest
+from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.dtensors import sharding_ids
 from mpitrain.utils.flatten import FUSED_BYTES
 from mpitrain.utils.gpu_streams import SharedStreams, is_capturing
@@ -625,7 +625,7 @@ class Strategy:
             average_optimizer_state(self._optimizer, self.metered_comm)
 
     def _average_residuals(self, flat: torch.Tensor) -> None:
-        if self.state.is_still_averaged(lambda: digest(flat)):
+        if self.state.is_still_averaged(lambda: sketch_digest(flat)):
             return
         channel = metered_channel(self._dense.lane, self._comm, self._meter)
         # Two ranks would need scratch for half of `flat`. With more, a split would change the sums.

@@ -17,7 +17,7 @@ from mpitrain.compressors.stats import Meter
 from mpitrain.synchronizers.divided.layout import Cut, ShardLayout
 from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils import flatten
-from mpitrain.utils.digests import digest
+from mpitrain.utils.digests import differing_ranks, exact_digest, sketch_digest
 from mpitrain.utils.protocols import Comm, wait_for_transfer
 from mpitrain.utils.subclasses import data_of, is_wrapper
 
@@ -97,8 +97,8 @@ class NodeDivision:
 
     def compare_weights(self, params: Iterable[Tensor]) -> None:
         """See whether the node's ranks differ, as by random rounding or noise. Collective there."""
-        own = hash(tuple(map(digest, params)))
-        self.weights_differ = len(set(self.node_comm.all_gather_object(own))) > 1
+        own = exact_digest(*map(sketch_digest, params))
+        self.weights_differ = bool(differing_ranks(self.node_comm.all_gather_object(own)))
 
     def layout_of(self, order: Sequence[int]) -> ShardLayout:
         return next(layout for layout in self.layouts if list(layout.cuts) == list(order))

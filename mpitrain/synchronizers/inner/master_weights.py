@@ -14,10 +14,9 @@ from torch import Tensor
 
 from mpitrain.synchronizers.local_steps.replica import wide_dtype
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.utils.digests import has_mean
 from mpitrain.utils.dtensors import shard_of
 from mpitrain.utils.optimizer_list import state_holders
-from mpitrain.utils.subclasses import address_of, is_wrapper, values_of
+from mpitrain.utils.subclasses import address_of, has_mean, is_wrapper, values_of
 
 TORCH_STATISTICS = {
     *("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "mu_product", "sum"),

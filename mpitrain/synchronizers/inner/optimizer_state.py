@@ -5,7 +5,6 @@ from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
-from zlib import crc32
 
 import torch
 from torch.optim import Optimizer
@@ -13,7 +12,7 @@ from torch.optim import Optimizer
 from mpitrain.comm.replicas import average_tensors, broadcast_tree
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.utils.digests import digest, has_mean
+from mpitrain.utils.digests import differing_ranks, exact_digest, sketch_digest
 from mpitrain.utils.dtensors import by_sharding, is_dtensor, shard_of, sharded_like, sharding_ids
 from mpitrain.utils.optimizer_list import (
     OptimizerList,
@@ -22,7 +21,7 @@ from mpitrain.utils.optimizer_list import (
     state_holders,
 )
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.subclasses import data_of, has_only_codes, is_wrapper
+from mpitrain.utils.subclasses import data_of, has_mean, has_only_codes, is_wrapper
 from mpitrain.utils.torch_compat import tree_leaves, tree_map
 
 # Makes the tensors under one key of an optimizer's state equal on all ranks, or returns False.
@@ -168,27 +167,23 @@ def state_digest(optimizer: Optimizer) -> int | None:
             tensors = filter(torch.is_tensor, leaves)
             if any(is_wrapper(x) or x.layout is not torch.strided for x in tensors):
                 return None
-            summary.append([digest(x) if torch.is_tensor(x) else x for x in leaves])
-    return _checksum(summary)
+            summary.append([sketch_digest(x) if torch.is_tensor(x) else x for x in leaves])
+    return exact_digest(summary)
 
 
 def compare_state(optimizer: Optimizer, comm: Comm) -> tuple[bool, bool]:
     """Return whether the ranks' states differ in their shapes, and in their values. Collective."""
     data = ([x for value in values for x in data_of(value)] for values in _state_values(optimizer))
     tensors = [list(filter(_has_mean, values)) for values in data]
-    shapes = _checksum([sorted(x.numel() for x in each) for each in tensors])
-    values = _checksum([sorted(digest(x) for x in each if has_mean(x)) for each in tensors])
+    shapes = exact_digest([sorted(x.numel() for x in each) for each in tensors])
+    values = exact_digest([sorted(map(sketch_digest, filter(has_mean, each))) for each in tensors])
     all_shapes, all_values = zip(*comm.all_gather_object((shapes, values)), strict=True)
-    return len(set(all_shapes)) > 1, len(set(all_values)) > 1
+    return bool(differing_ranks(all_shapes)), bool(differing_ranks(all_values))
 
 
 def _state_values(optimizer: Optimizer | OptimizerList) -> list[list[Any]]:
     state = optimizer.state
     return [tree_leaves(state.get(param, {})) for param in parameters_of(optimizer)]
-
-
-def _checksum(value: object) -> int:
-    return crc32(repr(value).encode())
 
 
 class StateCoverage:
@@ -209,9 +204,8 @@ class StateCoverage:
         """Return those of the parameters that were used, and of the ones that have state."""
         with_state = list(map(bool, _state_values(self._optimizers)))
         pairs = zip(with_state, parameters_of(self._optimizers), strict=True)
-        return _checksum([has or param in self._used for has, param in pairs]), _checksum(
-            with_state
-        )
+        used = [has or param in self._used for has, param in pairs]
+        return exact_digest(used), exact_digest(with_state)
 
 
 class UserOptions:

@@ -21,8 +21,8 @@ from torch import Tensor
 from mpitrain.synchronizers.lean.batches import batches
 from mpitrain.synchronizers.rounds import NodeGroups, Tools
 from mpitrain.utils import flatten
-from mpitrain.utils.digests import has_mean
 from mpitrain.utils.protocols import Comm
+from mpitrain.utils.subclasses import has_mean
 
 # The maximum of amsgrad has the owners of "exp_avg_sq", so it remains the larger one.
 OWNED = "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer"

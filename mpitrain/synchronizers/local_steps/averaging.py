@@ -15,7 +15,8 @@ from typing import Any, SupportsFloat, cast
 
 import torch
 
-from mpitrain.comm.replicas import average_tensors, compare
+from mpitrain.comm.comparison import check_equal
+from mpitrain.comm.replicas import average_tensors
 from mpitrain.compressors.error_feedback import ResidualBuffer
 from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.replica import DividedReplica
@@ -451,7 +452,7 @@ class Averaging(LocalMethod):
             tools.meter.send(broadcast_anchors(replicas, tools.comm), 1)
             return
         params = [param for replica in replicas for param in replica.whole_params]
-        compare(
+        check_equal(
             [("the number of trained elements", str(sum(map(torch.numel, params))))], tools.comm
         )
         division.compare_weights(params)

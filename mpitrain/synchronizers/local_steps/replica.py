@@ -12,17 +12,17 @@ the rank does not train while its delta is sent, one copy serves for both (`in_p
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
-from zlib import crc32
 
 import torch
 
-from mpitrain.comm.replicas import compare
+from mpitrain.comm.comparison import check_equal
 from mpitrain.compressors import Compressor
 from mpitrain.compressors.exchange import ACCUMULATION_DTYPES
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Part, nbytes_of
 from mpitrain.synchronizers.local_steps.kernels import OuterStep, step_and_write_back, swap_delta
 from mpitrain.transports.compressed import CompressedTransport
+from mpitrain.utils.digests import differing_ranks, exact_digest
 from mpitrain.utils.dtensors import by_sharding, shard_of
 from mpitrain.utils.protocols import Comm, wait_for_transfer
 from mpitrain.utils.subclasses import address_of, has_only_codes
@@ -249,24 +249,17 @@ def flat_offsets(
 def broadcast_anchors(replicas: Sequence[Replica], comm: Comm) -> int:
     """Copy rank 0's anchors to all ranks, without a temporary copy; return the bytes. Collective.
 
-    The ranks first compare checksums, and equal anchors are not sent.
+    The ranks first compare digests, and equal anchors are not sent.
     """
     flats = [flat for replica in replicas for flat in replica.anchors.values() if flat.numel()]
     layout = [f"{flat.numel()} of {flat.dtype}" for flat in flats]
-    compare([("the number of trained elements", ", ".join(layout))], comm)
+    check_equal([("the number of trained elements", ", ".join(layout))], comm)
     blocks = [block for flat in flats for block in flat.split(PART_BYTES // flat.element_size())]
-    if comm.size == 1 or len(set(comm.all_gather_object(_checksum(blocks)))) == 1:
+    if comm.size == 1 or not differing_ranks(comm.all_gather_object(exact_digest(*flats))):
         return 0
     for block in blocks:
         comm.broadcast(block, 0)
     return sum(block.nbytes for block in blocks)
-
-
-def _checksum(blocks: Iterable[torch.Tensor]) -> int:
-    checksum = 0
-    for block in blocks:
-        checksum = crc32(block.view(torch.uint8).cpu().numpy().data, checksum)
-    return checksum
 
 
 @torch.no_grad()

@@ -12,7 +12,7 @@ import torch
 from methods import batch, loss_of, network, sgd, trained, values
 
 import mpitrain as mt
-from mpitrain.comm import replicas
+from mpitrain.comm import comparison
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.local_steps.averaging import Period
@@ -577,7 +577,7 @@ def test_a_wish_to_stop_reaches_all_ranks_at_the_end_of_a_round():
 
 
 def test_bits_are_compared_when_all_have_one_model(monkeypatch):
-    bits = replicas.bits
+    bits = comparison.check_equal_bits
 
     def program(comm):
         net = network()
@@ -591,12 +591,12 @@ def test_bits_are_compared_when_all_have_one_model(monkeypatch):
             if compared.pop(net[0].weight, None):
                 yield step
 
-    def recorded(names, params):
+    def recorded(names, params, comm):
         compared.update(dict.fromkeys(params, True))
-        return bits(names, params)
+        return bits(names, params, comm)
 
     compared = {}
-    monkeypatch.setattr(replicas, "bits", recorded)
+    monkeypatch.setattr(comparison, "check_equal_bits", recorded)
     assert run(2, lambda comm: list(program(comm))) == [[4, 8]] * 2  # not within a round, at 3
 
 
@@ -636,12 +636,12 @@ def test_bits_are_compared_at_the_end_of_a_join(monkeypatch):
             compared.pop(net[0].weight, None)
         return net[0].weight in compared
 
-    def recorded(names, params):
+    def recorded(names, params, comm):
         compared.update(dict.fromkeys(params, True))
-        return bits(names, params)
+        return bits(names, params, comm)
 
-    compared, bits = {}, replicas.bits
-    monkeypatch.setattr(replicas, "bits", recorded)
+    compared, bits = {}, comparison.check_equal_bits
+    monkeypatch.setattr(comparison, "check_equal_bits", recorded)
     assert run(3, program) == [True] * 3
 
 
