@@ -10,8 +10,8 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 from mpitrain.cli.describe import bars
-from mpitrain.cli.perfmodel import clock
 from mpitrain.cli.perfmodel.profiles import Layer, Profile
+from mpitrain.cli.perfmodel.timeline import best_ends
 
 LAYERS, NBYTES = 9, 1 << 20  # each layer has one gradient
 FORWARD, BACKWARD, TRANSFER = 1.0, 2.0, 2.0  # milliseconds for a layer
@@ -70,8 +70,8 @@ def draw() -> Figure:
     cases = [
         ("No overlap, one bucket", "at_end", (LAYERS,)),
         ("Overlap, one message per tensor", "wait_free", tuple(range(1, LAYERS + 1))),
-        ("Overlap and fusion", "wait_free", clock.cut(unfused, "wait_free", price)),
-        ("Overlap with the next forward too", "dear", clock.cut(unfused, "dear", price)),
+        ("Overlap and fusion", "wait_free", best_ends(unfused, "wait_free", price)),
+        ("Overlap with the next forward too", "dear", best_ends(unfused, "dear", price)),
     ]
     figure = Figure(figsize=(10, 5.6), layout="constrained")
     for axes, (title, schedule, ends) in zip(figure.subplots(4, sharex=True), cases, strict=True):

@@ -6,12 +6,10 @@ start now; told that backward has ended, it answers with those that remain. In e
 starts exactly once and in the same order on every rank, whatever the order in which the buckets got
 full: that is what lets ranks agree without a word.
 
-The same object serves the hooks (`exchange`) and the clock (`timeline`), which says how much of the
-communication is hidden.
+The same object serves the hooks (`exchange`) and the simulator (`cli.perfmodel.timeline`).
 """
 
 from heapq import heappop, heappush
-from typing import NamedTuple
 
 
 class AtEnd:
@@ -73,31 +71,7 @@ class InOrder:
 TABLE = {"at_end": AtEnd, "wait_free": InOrder, "priority": InOrder, "dear": InOrder}
 AUTO = "wait_free"
 WINDOW = 2  # parts under way at once in the lane of the buckets
-
-
-class Interval(NamedTuple):
-    """When one part travelled, in seconds since backward began."""
-
-    part: int
-    start: float
-    end: float
-
-
-def timeline(schedule, ready, seconds, backward):
-    """Run `schedule` on a clock; return the Intervals, in the order of travel.
-
-    ready: when each bucket gets full; seconds: how long each part travels, one at a time; backward:
-    when backward ends. What the last Interval ends after `backward` is not hidden behind it.
-    """
-    events = sorted((moment, bucket) for bucket, moment in enumerate(ready))
-    free, intervals = 0.0, []
-    for moment, started in [*((moment, schedule.full(bucket)) for moment, bucket in events),
-                            (backward, schedule.end())]:
-        for part in started:
-            start = max(free, moment)
-            free = start + seconds[part]
-            intervals.append(Interval(part, start, free))
-    return intervals
+PART_BYTES = 4 << 20  # of what can be overtaken in priority
 
 
 def priority_order(owners, ready, seconds, backward, window=WINDOW):
@@ -108,7 +82,8 @@ def priority_order(owners, ready, seconds, backward, window=WINDOW):
     best, a larger one keeps the link busy. The last part carries the flags; it leaves as backward
     ends, before all that wait then. Decided once on the clock, so that all ranks have one order.
 
-    owners, ready, seconds, backward: as in `timeline`.
+    owners: the bucket of each part. ready: when each bucket gets full. seconds: how long each part
+    takes. backward: when backward ends.
     Source: Peng et al., ByteScheduler (SOSP 2019), section 4; Hashemi et al., TicTac (MLSys 2019).
     """
     flags = len(owners) - 1

@@ -1,13 +1,12 @@
 """`mpitrain bench step` in ranks: every way trains the model that one process would."""
 
 import re
-from types import SimpleNamespace
 
 import pytest
 
 torch = pytest.importorskip("torch")
 
-from mpitrain.cli.bench import forecast, models, overhead, peers, step, ways  # noqa: E402
+from mpitrain.cli.bench import models, overhead, peers, step, ways  # noqa: E402
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 PROFILE = """# a few layers
@@ -66,17 +65,6 @@ def test_a_method_is_timed_after_its_warm_up_and_adamw_starts_afresh(comm, chose
     assert {int(state["step"]) for state in dear.optimizer.state.values() if state} == {2}
 
 
-def test_the_clock_gives_every_schedule_at_least_what_it_computes(comm, chosen):
-    chosen.peers = []
-    made = ways.made(chosen, comm)
-    step.measured(comm, made, rounds=1, steps=1)
-    model, price = forecast.profile(made[1], "few"), forecast.prices(comm, made[1].model)
-    for way in made[2:]:
-        for slowed in (0.0, 1.0):
-            seconds = forecast.predicted(way, model, price, rest=0.0, slowed=slowed)
-            assert seconds >= model.forward + model.backward - 1e-9
-
-
 def test_the_comparison_has_a_row_for_each_way_and_says_what_auto_took(comm, chosen):
     chosen.peers = ["ddp"]
     text = step.compared(chosen, comm, {"when": "", "how": "", "where": ""})
@@ -89,12 +77,6 @@ def test_the_comparison_has_a_row_for_each_way_and_says_what_auto_took(comm, cho
     )
 
 
-def test_a_computation_that_only_sleeps_is_not_slowed_by_communication(comm, chosen):
-    made = ways.made(SimpleNamespace(**{**vars(chosen), "schedules": [], "peers": []}), comm)
-    price = forecast.prices(comm, made[1].model)
-    assert 0.0 <= forecast.slowed(comm, made[1], price) <= 2.0
-
-
 @pytest.mark.parametrize("schedule", ["at_end", "wait_free", "priority"])
 def test_collectives_without_rounds_leave_each_rank_its_own_gradients(comm, chosen, schedule):
     model, loss = models.made(chosen.model, comm.rank)
@@ -104,17 +86,6 @@ def test_collectives_without_rounds_leave_each_rank_its_own_gradients(comm, chos
     way.settle()
     for param in way.model.parameters():
         assert torch.allclose(param, torch.tensor(-3e-3 * (comm.rank + 1)))
-
-
-def test_what_a_step_of_ours_adds_is_measured_without_an_exchange(comm, chosen):
-    made = ways.made(chosen, comm)
-    way, steps, mean = made[2], 2, sum(range(1, comm.size + 1)) / comm.size
-    for _ in range(steps):
-        way.step()
-    forecast.own(comm, way, made[1])
-    moved = steps * mean + (forecast.TIMES + 2) * (comm.rank + 1)
-    for param in way.model.parameters():
-        assert torch.allclose(param, torch.tensor(-1e-3 * moved))
 
 
 def test_the_overhead_has_a_row_and_a_price_for_each_schedule(comm, chosen):

@@ -6,8 +6,8 @@ schedules, methods, and the peers: torch's DistributedDataParallel over gloo, an
 the MPI library after backward. They take turns, a few steps each, so that what drifts, drifts for
 all; a round is one turn of each, and differences and ratios are taken within rounds. Who comes
 first changes from round to round. A turn's time is that of the slowest rank. At the end all ways
-that exchange must hold the same model. The models are in `models`, what the clock of a step
-predicts in `forecast`. For one collective alone see `collective`.
+that exchange must hold the same model. The models are in `models`. For one collective alone
+see `collective`.
 """
 
 import shlex
@@ -133,7 +133,6 @@ def main(argv):
 
 def compared(chosen, comm, where):
     """Time all ways in turns; return the table. Collective."""
-    from mpitrain.cli.bench import forecast
     from mpitrain.cli.bench.ways import gauges, made
 
     ways = made(chosen, comm)
@@ -141,36 +140,21 @@ def compared(chosen, comm, where):
     samples = measured(comm, [*ways, *measures], chosen.rounds, chosen.steps)
     compare([way for way in ways if way.name not in (ALONE, FREE, *chosen.methods)])
     remarks = [f"{way.name}: {way.told()}" for way in ways if way.told()]
-    if chosen.slow > 1:  # of which the clock knows nothing
-        shown = table({name: taken for name, taken in samples.items() if name != "t_ar"}, {}, {},
-                      ways[0].model, chosen.model, where)
-        return "\n".join([shown, "", faster(samples, chosen.schedules[0]), *remarks])
-    if chosen.pauses:
-        free = forecast.profile(ways[1], chosen.model)
-        shown = table({name: taken for name, taken in samples.items() if name != "t_ar"}, {}, {},
-                      ways[0].model, chosen.model, where)
-        return "\n".join([shown, "", stragglers.describe(
-            chosen.pauses, comm.size, free.forward + free.backward, chosen.steps), *remarks])
-    if chosen.device == "gpu":  # when its layers end the host does not see: no forecasts
-        alone = {gauge.name: median(samples.pop(gauge.name)) for gauge in measures}
-        shown = table(samples, {}, {}, ways[0].model, chosen.model, where)
-        return "\n".join([shown, "", gauged(alone), *remarks])
-    model, price = forecast.profile(ways[1], chosen.model), forecast.prices(comm, ways[1].model)
-    rest = max(0.0, median(samples[FREE]) - model.forward - model.backward)
-    slowed = forecast.slowed(comm, ways[1], price)
-    ours = [way for way in ways if way.schedule is not None]
     alone = {gauge.name: median(samples.pop(gauge.name)) for gauge in measures}
-    ideals = {way.name: forecast.ideal(way, model, price, rest, alone) for way in ours}
-    forecasts = {way.name: forecast.predicted(
-        way, model, price, rest + forecast.own(comm, way, ways[1]), slowed) for way in ours}
-    shown = table(samples, forecasts, ideals, ways[0].model, chosen.model, where)
-    return "\n".join([shown, "", said(model, alone, slowed), *remarks])
+    if chosen.slow > 1:
+        summary = faster(samples, chosen.schedules[0])
+    elif chosen.pauses:
+        computing = median([ways[1].computing_seconds() for _ in range(5)])
+        summary = stragglers.describe(chosen.pauses, comm.size, computing, chosen.steps)
+    else:
+        summary = gauged(alone)
+    return "\n".join([table(samples, ways[0].model, chosen.model, where), "", summary, *remarks])
 
 
 def faster(samples, usual):
     """Return how many times as many samples a second each way has, as the way `usual`."""
     found = ", ".join(f"{name} {median(ratios(samples[usual], seconds)):.2f}"
-                      for name, seconds in samples.items() if name not in (ALONE, FREE, "t_ar"))
+                      for name, seconds in samples.items() if name not in (ALONE, FREE))
     return f"samples a second, as a multiple of {usual}: {found}"
 
 
@@ -178,13 +162,6 @@ def gauged(alone):
     """Return what the Gauges have shown."""
     shown = ", ".join(f"{name} {1e3 * seconds:.2f}" for name, seconds in alone.items())
     return f"ms: all gradients at once, alone: {shown}"
-
-
-def said(model, alone, slowed):
-    """Return what the predictions are made of."""
-    return (f"{gauged(alone)}; forward {1e3 * model.forward:.2f}, "
-            f"backward {1e3 * model.backward:.2f}; a second of communication beside computing "
-            f"lengthens that by {slowed:.2f} s")
 
 
 def measured(comm, ways, rounds, steps):
@@ -218,11 +195,8 @@ def compare(ways):
                         f"relative distance {distance:.3g}")
 
 
-def table(samples, forecasts, ideals, model, name, where):
-    """Return what is printed: how it was measured, and a row for each way.
-
-    forecasts, ideals: {way: seconds} of the clock, and of communication that costs nothing beside.
-    """
+def table(samples, model, name, where):
+    """Return what is printed: how it was measured, and a row for each way."""
     parameters = list(model.parameters())
     count = sum(p.numel() for p in parameters)
     nbytes = sum(p.numel() * p.element_size() for p in parameters)
@@ -231,17 +205,15 @@ def table(samples, forecasts, ideals, model, name, where):
              f"{where['when']}: {where['how']}", f"on {where['where']}",
              f"median of {len(samples[FREE])} rounds, quartiles; efficiency (time of one rank "
              "alone over this) and exposed communication (beyond no_exchange) with 95 % intervals",
-             "predicted: by the step model; ideal: with perfect overlap", "",
+             "",
              f"{'':12} {'ms':>8} {'quartiles':>17} {'effic.':>7} {'95 %':>13} "
-             f"{'exposed ms':>11} {'95 %':>17} {'predicted':>9} {'ideal ms':>9}"]
+             f"{'exposed ms':>11} {'95 %':>17}"]
     for way, seconds in samples.items():
         low, high = quartiles(seconds)
         efficiency = ratios(samples[ALONE], seconds)
         exposed = [1e3 * (one - free) for one, free in zip(seconds, samples[FREE], strict=True)]
-        clock = (f"{1e3 * forecasts[way]:9.2f} {1e3 * ideals[way]:9.2f}" if way in forecasts
-                 else "")
         lines.append(f"{way:12} {1e3 * median(seconds):8.2f} "
                      f"{1e3 * low:8.2f} {1e3 * high:8.2f} {median(efficiency):7.3f} "
                      f"{'{:6.3f} {:6.3f}'.format(*interval(efficiency))} {median(exposed):11.2f} "
-                     f"{'{:8.2f} {:8.2f}'.format(*interval(exposed))} {clock}".rstrip())
+                     f"{'{:8.2f} {:8.2f}'.format(*interval(exposed))}")
     return "\n".join(lines)

@@ -107,16 +107,14 @@ class Way:
         self.settle()
         return lambda: self._comm.all_reduce(calls, "mean").item()
 
-    def phases(self):
-        """Do one step; return when it began, when forward and when backward had ended."""
+    def computing_seconds(self):
+        """Do one step; return the seconds of its forward and backward."""
         self.optimizer.zero_grad()
         begun = time.perf_counter()
-        loss = self._loss(self._called)
-        middle = time.perf_counter()
-        loss.backward()
-        ended = time.perf_counter()
+        self._loss(self._called).backward()
+        seconds = time.perf_counter() - begun
         self.optimizer.step()
-        return begun, middle, ended
+        return seconds
 
 
 class Gauge:

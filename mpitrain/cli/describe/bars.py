@@ -3,10 +3,10 @@
 Each layer is a bucket of its own and has a digit, 1 for the first, 0 for all without gradients;
 priority cuts it into parts of 4 MiB. The step begins with backward and goes on to the end of the
 next forward: that is where the schedules differ. It decides nothing; the numbers are those of
-`clock`.
+`perfmodel.timeline`.
 """
 
-from mpitrain.cli.perfmodel import clock
+from mpitrain.cli.perfmodel.timeline import simulate_step
 from mpitrain.errors import UsageError
 
 COLUMNS = 78  # of the longest bar
@@ -34,49 +34,17 @@ def draw(profile, schedules, price):
 
 def bars(profile, schedule, price):
     """Return {row: [(digit, start, end)]}: what computes, and what travels, in a step. Pure."""
-    ready, nbytes, _ = profile.gradients()
-    count = len(nbytes)
-    sent = clock.travels(schedule, [*ready, profile.backward], [*nbytes, clock.FLAG * count],
-                         profile.backward, price)
-    sent = [(bucket, start, end) for bucket, start, end in sent if bucket < count]
-    arrived = [max(end for bucket, _, end in sent if bucket == b) for b in range(count)]
-    rows = {"computing": [], "all-reduce": _named(sent, count)}
-    if schedule == "dear":
-        begin = max(profile.backward, *arrived)
-        arrived = clock.gathered(begin, nbytes, price)
-        starts = [begin, *arrived[:0:-1]]  # the one before it in the order of travel has ended
-        gathers = list(zip(reversed(range(count)), starts, reversed(arrived), strict=True))
-        rows = {"computing": [], "reduce-scatter": _named(sent, count),
-                "all-gather": _named(gathers, count)}
-    begin = profile.backward
-    if schedule not in clock.LATE:
-        begin = max(begin, *arrived)
-    rows["computing"] = _computing(profile, arrived, begin)
-    return rows
-
-
-def _computing(profile, arrived, begin):
-    """Return the bars of backward, and of the next forward, which waits for what has arrived, and
-    for `begin`.
-    """
+    count = len(profile.gradients()[0])
+    step = simulate_step(profile, schedule, price, range(1, count + 1))
     digits = iter(DIGITS)
-    layers = [(next(digits) if layer.nbytes else NONE, layer) for layer in profile.layers]
-    due = dict(zip(DIGITS, reversed(arrived), strict=False))
-    spans, now = [], 0.0
-    for digit, layer in reversed(layers):
-        spans.append((digit, now, now + layer.backward))
-        now += layer.backward
-    now = begin
-    for digit, layer in layers:
-        start = max(now, due.get(digit, now))
-        now = start + layer.forward
-        spans.append((digit, start, now))
-    return spans
-
-
-def _named(spans, count):
-    """Name buckets by their layers: bucket 0 is the last one."""
-    return [(DIGITS[count - 1 - bucket], start, end) for bucket, start, end in spans]
+    layers = [next(digits) if layer.nbytes else NONE for layer in profile.layers]
+    computed = zip([*reversed(layers), *layers], step.layer_times, strict=True)
+    rows = {"computing": [(digit, start, end) for digit, (start, end) in computed]}
+    for collective, bucket, transfer in step.messages:
+        if bucket < count:  # bucket 0 is the last layer
+            span = DIGITS[count - 1 - bucket], transfer.start, transfer.end
+            rows.setdefault(collective.replace("_", "-"), []).append(span)
+    return rows
 
 
 def _bar(spans, scale):

@@ -17,7 +17,8 @@ results/2020-05-29; the planner's constants: mgwfbp/hv_distributed_optimizer.py 
 
 from typing import NamedTuple
 
-from mpitrain.cli.perfmodel import clock, links, profiles
+from mpitrain.cli.perfmodel import links, profiles
+from mpitrain.cli.perfmodel.timeline import simulate_step
 from mpitrain.collectives.machine import Link, Machine
 from mpitrain.gradients.bucket_assignment.fusion import published_greedy
 
@@ -61,7 +62,7 @@ def rows():
         profile = profiles.read(model)
         for ranks, rates in by_ranks.items():
             price = price_of(LINKS[model], ranks)
-            best = clock.step(profile, "wait_free", price).seconds
+            best = simulate_step(profile, "wait_free", price).seconds
             found += [Row(model, ranks, method, seconds(profile, ranks, method, price),
                           ranks * BATCH[model] / rate, best)
                       for method, rate in zip(METHODS, rates, strict=True)]
@@ -69,7 +70,7 @@ def rows():
 
 
 def price_of(link, ranks):
-    """Return what `clock.step` pays on this cluster if its network is `link`: see LINKS."""
+    """Return what `simulate_step` pays on this cluster if its network is `link`: see LINKS."""
     start_up, rate = link
     machine = Machine(Link(start_up, 2.2e-10), Link(start_up, 1 / rate), gamma=0.0)
     return links.prices(machine, ranks, links.on_nodes(ranks, 4), "ring")
@@ -78,13 +79,13 @@ def price_of(link, ranks):
 def seconds(profile, ranks, method, price):
     """Return the predicted seconds of a step."""
     if method == "BSP":
-        return clock.step(profile, "at_end", price).seconds
+        return simulate_step(profile, "at_end", price).seconds
     ready, nbytes, _ = profile.gradients()
     ends = tuple(range(1, len(nbytes) + 1))
     if method == "MG-WFBP":
         start_up, beta = BELIEVED[ranks]
         ends = published_greedy(ready, nbytes, start_up, lambda size: start_up + beta * size)
-    return clock.step(profile, "wait_free", price, ends).seconds
+    return simulate_step(profile, "wait_free", price, ends).seconds
 
 
 def table():

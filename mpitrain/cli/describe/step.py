@@ -5,7 +5,7 @@
     mpitrain simulate step --published      the same clock beside a paper's measurements
 
 Efficiency is that of one rank alone over that of so many: 100 % if communication were free. What
-the clock leaves out stands in `clock`.
+the clock leaves out stands in `perfmodel.timeline`.
 """
 
 from contextlib import contextmanager
@@ -16,7 +16,8 @@ from mpitrain.cli.common.args import Parser, check_at_least, parse_size, split_c
 from mpitrain.cli.common.plotting import finish, pyplot
 from mpitrain.cli.describe import bars
 from mpitrain.cli.describe.published import table as published_table
-from mpitrain.cli.perfmodel import clock, links, profiles
+from mpitrain.cli.perfmodel import links, profiles
+from mpitrain.cli.perfmodel.timeline import simulate_step
 from mpitrain.errors import UsageError
 from mpitrain.gradients.schedule import TABLE
 
@@ -91,12 +92,12 @@ def drawings(profile, machine, chosen):
 
 
 def predicted(profile, machine, size, chosen):
-    """Return the clock's Step for each schedule on so many ranks."""
+    """Return the Timeline for each schedule on so many ranks."""
     nodes = links.on_nodes(size, chosen.per_node)
     price = links.prices(machine, size, nodes, chosen.algorithm)
     ends = None if chosen.bucket_bytes == "auto" else fixed(profile, chosen.bucket_bytes)
     with _fitting(chosen.algorithm):
-        return [clock.step(profile, name, price, ends) for name in chosen.schedules]
+        return [simulate_step(profile, name, price, ends) for name in chosen.schedules]
 
 
 @contextmanager

@@ -1,135 +1,92 @@
-"""A training step on a clock: the Schedules themselves, with a profile and a price. Pure.
+"""Simulates one rank, whose training thread and messages share its CPU cores.
 
-One bucket travels at a time; all ranks are equally fast. Computing and travelling do not slow each
-other down, unless the step is told by how much. So it says what a schedule can do, and by how much
-real life falls short of it.
-
-    at_end, wait_free   forward + the later of backward and the last bucket's arrival
-    priority            the next forward goes on, layer by layer, with what has arrived
-    dear                reduce-scatters during backward; all-gathers during the next forward
+Messages are sent one at a time. Each takes time on the link and some CPU time. If the cores do not
+suffice for both, the thread and the message each get half, or whatever the other does not need.
 """
 
-from itertools import pairwise
+from __future__ import annotations
+
+from collections import deque
+from math import inf
 from typing import NamedTuple
 
-from mpitrain.gradients.bucket_assignment.fusion import coarse, plan_buckets, plan_dear
-from mpitrain.gradients.schedule import TABLE, priority_order, timeline
-
-PART = 4 << 20  # bytes of what priority can overtake, as `updates` cuts them
-LATE = ("priority", "dear")  # the next forward waits, layer by layer, for what it needs
-TIMES = 8  # that `slowed` is worked in
-PLACES = 512  # where buckets may end: to look for the best cut takes their square
-FLAG = 8  # bytes that tell of one parameter's use, behind the gradients
+EPSILON = 1e-12  # seconds: anything less is rounding error
 
 
-class Step(NamedTuple):
-    """What the clock showed: seconds of a step, those beyond computing, and those of travelling."""
+class MessageCost(NamedTuple):
+    """The cost of a message when nothing else needs the cores."""
 
-    schedule: str
     seconds: float
-    exposed: float
-    buckets: int
-    travelled: float
+    cpu_seconds: float = 0.0
+    nbytes: int = 0
 
 
-def step(profile, schedule, price, ends=None, slowed=0.0):
-    """Return the Step of `profile` under a schedule.
+class Clock:
+    """The simulated time of a rank's training thread. It also stands in for a channel."""
 
-    price: (collective, nbytes) -> seconds. ends: where buckets end, as numbers of gradients in the
-    order in which they are ready; None: the best cut, or one bucket for at_end. slowed: seconds by
-    which a second of hidden communication lengthens what is computed meanwhile: 1 where it takes a
-    core from it.
-    """
-    if ends is None:
-        ends = cut(profile, schedule, price)
-    found = _step(profile, schedule, price, ends)
-    for _ in range(TIMES if slowed else 0):  # what is hidden lengthens what hides it, and so on
-        hidden = max(0.0, found.travelled - found.exposed)
-        longer = 1 + slowed * hidden / (profile.backward + profile.forward * (schedule in LATE))
-        found = _step(
-            profile.stretched(longer if schedule in LATE else 1.0, longer), schedule, price, ends
-        )
-    return found._replace(exposed=found.seconds - profile.forward - profile.backward)
+    def __init__(self, cores: float = inf) -> None:
+        self.now = 0.0
+        self._cores = cores
+        self._in_flight: deque[Transfer] = deque()
 
+    def compute(self, seconds: float) -> None:
+        """Run work that takes `seconds` on a dedicated core."""
+        while seconds > EPSILON:
+            load = self._in_flight[0].load if self._in_flight else 0.0
+            thread_speed, message_speed = share_cores(self._cores, load)
+            seconds -= thread_speed * self.advance(seconds / thread_speed, message_speed)
 
-def _step(profile, schedule, price, ends):
-    ready, nbytes, forward = profile.gradients()
-    apart = schedule in LATE
-    spans = list(pairwise((0, *ends)))
-    sizes = [sum(nbytes[begin:end]) for begin, end in spans]
-    full = [ready[end - 1] for end in ends]
-    flags = FLAG * len(nbytes)
-    if apart:
-        sizes, full = [*sizes, flags], [*full, profile.backward]
-    else:
-        sizes[-1] += flags
-    arrived = arrivals(schedule, full, sizes, profile.backward, price)
-    if not apart:
-        seconds = profile.forward + max(profile.backward, *arrived)
-    else:
-        if schedule == "dear":
-            arrived = gathered(max(profile.backward, *arrived), sizes[:-1], price)
-        seconds = profile.backward + profile.forward - sum(forward)  # what needs no gradient
-        for bucket in reversed(range(len(spans))):
-            seconds = max(seconds, arrived[bucket]) + sum(forward[slice(*spans[bucket])])
-    collectives = ("reduce_scatter", "all_gather") if schedule == "dear" else ("all_reduce",)
-    travelled = sum(price(collective, size) for collective in collectives for size in sizes)
-    return Step(
-        schedule, seconds, seconds - profile.forward - profile.backward, len(ends), travelled
-    )
+    def wait_until(self, moment: float) -> None:
+        while self.now < moment - EPSILON:
+            self.advance(moment - self.now)
+
+    def all_reduce(self, message: MessageCost, op: str = "mean", what: str = "") -> Transfer:
+        """Queue a message behind those in flight."""
+        transfer = Transfer(self, message)
+        if not transfer.done():
+            self._in_flight.append(transfer)
+        return transfer
+
+    def advance(self, seconds: float, message_speed: float = 1.0) -> float:
+        """Advance by `seconds` or until a message completes, and return the time that passed."""
+        if self._in_flight:
+            first = self._in_flight[0]
+            seconds = min(seconds, first.remaining / message_speed)
+            first.remaining -= seconds * message_speed
+            if first.done():
+                first.end = self.now + seconds
+                self._in_flight.popleft()
+                if self._in_flight:
+                    self._in_flight[0].start = first.end
+        self.now += seconds
+        return seconds
 
 
-def arrivals(schedule, full, sizes, backward, price):
-    """Return when each bucket has travelled, as the Schedule's own object lets them leave."""
-    arrived = [0.0] * len(sizes)
-    for bucket, _, end in travels(schedule, full, sizes, backward, price):
-        arrived[bucket] = max(arrived[bucket], end)
-    return arrived
+class Transfer:
+    """The Work handle of a simulated message."""
+
+    def __init__(self, clock: Clock, message: MessageCost) -> None:
+        self.remaining = message.seconds  # at full speed
+        self.load = message.cpu_seconds / message.seconds if message.seconds else 0.0  # in cores
+        self.start = self.end = clock.now  # of its time on the link, once it is done
+        self._clock = clock
+
+    def done(self) -> bool:
+        return self.remaining <= EPSILON
+
+    def wait(self, timeout: float | None = None, block: bool = True) -> None:
+        while not self.done():
+            self._clock.advance(inf)
+
+    def result(self) -> None:
+        """A simulated message has no payload."""
 
 
-def travels(schedule, full, sizes, backward, price):
-    """Return (bucket, start, end) of all that travels, in order; of dear the first half."""
-    owners, parts = list(range(len(sizes))), sizes
-    order = None
-    if schedule == "priority":
-        owners = [bucket for bucket, size in enumerate(sizes) for _ in range(-(-size // PART))]
-        parts = [min(PART, size - begin) for size in sizes for begin in range(0, size, PART)]
-    collective = "reduce_scatter" if schedule == "dear" else "all_reduce"
-    seconds = [price(collective, size) for size in parts]
-    if schedule == "priority":
-        order = priority_order(owners, full, seconds, backward)
-    return [
-        (owners[part], start, end)
-        for part, start, end in timeline(TABLE[schedule](owners, order), full, seconds, backward)
-    ]
-
-
-def gathered(begin, sizes, price):
-    """Return when each bucket's all-gather has ended: those of the input go first."""
-    ends = [0.0] * len(sizes)
-    for bucket in reversed(range(len(sizes))):
-        begin += price("all_gather", sizes[bucket])
-        ends[bucket] = begin
-    return ends
-
-
-def cut(profile, schedule, price):
-    """Return where the buckets of a schedule end, the best cut that is known."""
-    ready, nbytes, forward = profile.gradients()
-    if schedule == "at_end":
-        return (len(nbytes),)
-    places = coarse(nbytes, PLACES)
-    spans = [slice(*span) for span in pairwise((0, *places))]
-    ready, nbytes = [ready[end - 1] for end in places], [sum(nbytes[span]) for span in spans]
-    if schedule == "dear":
-        found = plan_dear(
-            ready,
-            nbytes,
-            [sum(forward[span]) for span in spans],
-            profile.backward,
-            lambda size: price("reduce_scatter", size),
-            lambda size: price("all_gather", size),
-        )
-    else:
-        found = plan_buckets(ready, nbytes, lambda size: price("all_reduce", size))
-    return tuple(places[number - 1] for number in found.ends)
+def share_cores(cores: float, load: float) -> tuple[float, float]:
+    """Return the speeds, at most 1, of the thread and of a message that needs `load` cores."""
+    full_speed = min(1.0, cores)
+    if full_speed + load <= cores:
+        return full_speed, 1.0
+    load = min(load, cores)
+    thread = min(full_speed, max(cores - load, cores / 2))
+    return thread, min(1.0, (cores - thread) / load)

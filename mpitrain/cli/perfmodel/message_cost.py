@@ -13,7 +13,7 @@ import torch
 
 from mpitrain import synchronizers
 from mpitrain.cli.common.method_spec import Options
-from mpitrain.cli.perfmodel.event_clock import MessageCost
+from mpitrain.cli.perfmodel.clock import MessageCost
 from mpitrain.cli.perfmodel.network import Cluster
 from mpitrain.compressors import DGC, GTopK, PowerSGD, RandomK, ScaleCom, Segment, TopK
 from mpitrain.compressors.exchange import break_even_bytes, gathered, mean_compressor

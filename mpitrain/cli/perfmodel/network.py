@@ -7,7 +7,7 @@ from math import inf
 from typing import NamedTuple
 
 from mpitrain.cli.perfmodel import links
-from mpitrain.cli.perfmodel.event_clock import MessageCost
+from mpitrain.cli.perfmodel.clock import MessageCost
 from mpitrain.collectives.machine import DEFAULT, Link, Machine
 from mpitrain.errors import UsageError
 

@@ -1,6 +1,6 @@
 """Predicts the time of a training step under each schedule, compressor and synchronizer.
 
-Dense steps are simulated by `clock`, all others on an `event_clock.Clock`. Shared arguments:
+All of them run on the `Clock` of a `TrainingThread`. Shared arguments:
 
     speed   bytes per second that a rank can encode, reduce and decode
     ahead   seconds of encoding that do not delay the next layer; 0 if the CPU runs the layers too
@@ -12,11 +12,11 @@ from math import ceil, inf
 from typing import Any, NamedTuple
 
 from mpitrain.cli.common.method_spec import Options
-from mpitrain.cli.perfmodel import clock
-from mpitrain.cli.perfmodel.event_clock import Clock, MessageCost, Transfer
+from mpitrain.cli.perfmodel.clock import Clock, MessageCost, Transfer
 from mpitrain.cli.perfmodel.message_cost import Exchange, dense_exchange, method_exchange
 from mpitrain.cli.perfmodel.network import UNLIMITED, Cluster, Host, make_cluster
 from mpitrain.cli.perfmodel.profiles import Profile
+from mpitrain.cli.perfmodel.timeline import TrainingThread, simulate_step
 from mpitrain.compressors import ExchangeSteps, Request
 from mpitrain.compressors.pipeline import Pipeline
 from mpitrain.compressors.stats import Meter
@@ -61,14 +61,14 @@ def dense_step(
     profile: Profile, schedule: str, cluster: Cluster, ahead: float = 0.0, ends: Ends = None
 ) -> Step:
     """Predict a step with uncompressed gradients."""
-    dense = dense_exchange(cluster)
-    seconds = clock.step(profile, schedule, cluster.cost, ends).seconds
-    if cluster.cores < inf:  # every schedule is assumed to slow down as much as wait_free does
-        unlimited = clock.step(profile, "wait_free", cluster.cost, ends).seconds
-        limited = pipelined_seconds(profile, dense, inf, ahead, cluster.cores, cluster.host, ends)
-        seconds *= max(1.0, limited / unlimited)
-    sent = dense.volume * profile.nbytes
-    return Step(seconds, sent, sent)
+
+    def cpu_cost(collective: str, nbytes: float) -> float:
+        return cluster.collective(collective, nbytes).cpu_seconds
+
+    thread = TrainingThread(cluster.cores, cluster.host, ahead)
+    step = simulate_step(profile, schedule, cluster.cost, ends, cpu_cost=cpu_cost, thread=thread)
+    sent = dense_exchange(cluster).volume * profile.nbytes
+    return Step(step.seconds, sent, sent)
 
 
 def method_step(
@@ -127,8 +127,8 @@ class Encoder:
     As in training, a completed message waits until another bucket is full or backward ends.
     """
 
-    def __init__(self, exchange: Exchange, speed: float, cores: float = inf) -> None:
-        self.clock = Clock(cores)
+    def __init__(self, exchange: Exchange, speed: float, clock: Clock) -> None:
+        self.clock = clock
         self._exchange, self._speed = exchange, speed
         channels: list[Any] = [self.clock] * len(exchange.phases)
         self._pipeline = Pipeline(channels, Meter(1))
@@ -165,20 +165,10 @@ def pipelined_seconds(
         return min(
             pipelined_seconds(profile, exchange, speed, ahead, cores, host, p) for p in plans
         )
-    encoder = Encoder(exchange, speed, cores)
-    layer_end = 0.0
-    nbytes = 0
-    count = 0
-    for layer in reversed(profile.layers):
-        layer_end = max(layer_end, encoder.clock.now - ahead) + layer.backward
-        encoder.clock.compute(host.program_load * layer.backward)
-        encoder.clock.wait_until(layer_end)
-        if layer.nbytes:
-            encoder.clock.compute(layer.nbytes / host.copy_rate)  # into its bucket
-            nbytes, count = nbytes + layer.nbytes, count + 1
-            if count in ends:
-                encoder.launch(nbytes)
-                nbytes = 0
+    thread = TrainingThread(cores, host, ahead)
+    encoder = Encoder(exchange, speed, thread.clock)
+    for nbytes in thread.backward(profile, ends):
+        encoder.launch(nbytes)
     return profile.forward + encoder.finish()
 
 
@@ -187,7 +177,7 @@ def _bucket_plans(profile: Profile, exchange: Exchange, speed: float) -> set[tup
 
     def cost(nbytes: int) -> float:  # with as many buckets in flight as autotuning measures
         count = prices.WINDOW if nbytes <= prices.SHORT else 1
-        encoder = Encoder(exchange, speed)
+        encoder = Encoder(exchange, speed, Clock())
         for _ in range(count):
             encoder.launch(nbytes)
         return encoder.finish() / count
@@ -267,7 +257,8 @@ def averaging_seconds(
 
     `message` and the CPU seconds `work` are for the whole model. Half the work precedes the send.
     """
-    clock = Clock(cluster.cores)
+    thread = TrainingThread(cluster.cores, cluster.host)
+    clock = thread.clock
     half = work / period.fragments / 2
     start = 0.0
     due: dict[int, Transfer] = {}  # by the step after which it is applied
@@ -278,7 +269,7 @@ def averaging_seconds(
             clock.compute(half)
 
     for step in range(1, ROUNDS * period.every + 1):
-        _train(clock, local, cluster.host)
+        thread.run(local)
         apply(step)
         if step % (period.every // period.fragments) == 0:
             clock.compute(half)
@@ -320,7 +311,8 @@ def gossip_seconds(
 
     `work` is the CPU time with one peer: a quarter each to read, copy, add and write the model.
     """
-    clock = Clock(cluster.cores)
+    thread = TrainingThread(cluster.cores, cluster.host)
+    clock = thread.clock
     start = 0.0
     parts = ceil(nbytes / PART_BYTES)
     in_flight: list[Transfer] = []
@@ -336,7 +328,7 @@ def gossip_seconds(
         start = clock.now
         for messages in exchanges:
             for _ in range(every):
-                _train(clock, local, cluster.host)
+                thread.run(local)
             mix()
             clock.compute(work / 4)
             for message in messages:
@@ -350,9 +342,3 @@ def gossip_seconds(
 
 def _send_part(clock: Clock, message: MessageCost, parts: int) -> Transfer:
     return clock.all_reduce(MessageCost(message.seconds / parts, message.cpu_seconds / parts))
-
-
-def _train(clock: Clock, seconds: float, host: Host) -> None:
-    end = clock.now + seconds
-    clock.compute(host.program_load * seconds)
-    clock.wait_until(end)

@@ -7,15 +7,13 @@
 The last two are in `optim.deferred`.
 """
 
-from mpitrain.gradients.schedule import priority_order
+from mpitrain.gradients.schedule import PART_BYTES, priority_order
 from mpitrain.optim.deferred.checked import CheckedUpdate
 from mpitrain.optim.deferred.replicated import Deferred
 from mpitrain.optim.deferred.sharded import Sharded
 from mpitrain.optim.updates.whole import Whole
 from mpitrain.utils.private_names import require
 from mpitrain.utils.torch_compat import DEFERRED
-
-PART_BYTES = 4 << 20  # of what can be overtaken in priority
 
 
 def make(schedule, optimizer, gradients, model, comm, shard_state):

@@ -16,10 +16,11 @@ from mpitrain.cli.advise.calibration import Speeds  # noqa: E402
 from mpitrain.cli.advise.main import METHODS  # noqa: E402
 from mpitrain.cli.advise.ranking import BASELINE, as_arguments, best, predict_rows  # noqa: E402
 from mpitrain.cli.common import method_spec  # noqa: E402
-from mpitrain.cli.perfmodel import clock, constants, network, profiles, step_model  # noqa: E402
-from mpitrain.cli.perfmodel.event_clock import MessageCost  # noqa: E402
+from mpitrain.cli.perfmodel import constants, network, profiles, step_model  # noqa: E402
+from mpitrain.cli.perfmodel.clock import MessageCost  # noqa: E402
 from mpitrain.cli.perfmodel.message_cost import Exchange  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
+from mpitrain.cli.perfmodel.timeline import simulate_step  # noqa: E402
 from mpitrain.collectives.machine import Link, Machine  # noqa: E402
 from mpitrain.comm import table  # noqa: E402
 from mpitrain.comm.threaded import run  # noqa: E402
@@ -229,10 +230,11 @@ def test_a_model_shorter_than_what_prices_are_measured_with_has_a_step(nbytes):
 def test_schedules_take_what_the_simulator_says():
     found = usual("10 Gbit/s, 50 us")
     price = network.make_cluster(network.parse_links("10 Gbit/s, 50 us"), 16, 1).cost
+    bert = profiles.read("bert_base")
     for row in found[:4]:
-        said = clock.step(profiles.read("bert_base"), row.arguments.split('"')[1], price)
+        said = simulate_step(bert, row.arguments.split('"')[1], price)
         assert row.seconds == said.seconds
-        assert row.waiting == pytest.approx(said.exposed / said.seconds)
+        assert row.waiting == pytest.approx(1 - (bert.forward + bert.backward) / said.seconds)
 
 
 @pytest.mark.long
@@ -387,7 +389,9 @@ def test_what_is_to_be_pasted_stands_for_the_method():
         given = eval(f"dict({as_arguments(method)})", {"mt": mt})
         wanted = method_spec.options(method)
         for option, value in given.items():
-            made = {"compressor": mt.compressors, "synchronizer": mt.synchronizers}[option].made
+            made = (
+                mt.compressors.make_compressor if option == "compressor" else mt.synchronizers.made
+            )
             assert made(value) == wanted.pop(option)
         assert not wanted
 

@@ -4,7 +4,8 @@ import pytest
 
 from mpitrain.cli import main
 from mpitrain.cli.describe import bars
-from mpitrain.cli.perfmodel import clock, links, profiles
+from mpitrain.cli.perfmodel import links, profiles
+from mpitrain.cli.perfmodel.timeline import simulate_step
 from mpitrain.gradients.schedule import TABLE
 
 SIX = profiles.read("six")
@@ -15,7 +16,7 @@ PRICE = links.prices(links.machine("10gbe"), 16, links.on_nodes(16, 1))
 def test_the_bars_end_when_the_clock_says(schedule):
     rows = bars.bars(SIX, schedule, PRICE)
     end = max(end for row in rows.values() for _, _, end in row)
-    said = clock.step(SIX, schedule, PRICE, tuple(range(1, 7))).seconds
+    said = simulate_step(SIX, schedule, PRICE, tuple(range(1, 7))).seconds
     assert end == pytest.approx(said, abs=2e-4)  # the few bytes of flags
 
 
@@ -33,7 +34,7 @@ def test_what_has_no_gradient_takes_its_time_in_the_drawing_too(schedule):
     idle = profiles.Layer("idle", 0, 0.003, 0.005)
     profile = SIX._replace(layers=(idle, first, idle, *others, idle))
     computing = bars.bars(profile, schedule, PRICE)["computing"]
-    said = clock.step(profile, schedule, PRICE, tuple(range(1, 7))).seconds
+    said = simulate_step(profile, schedule, PRICE, tuple(range(1, 7))).seconds
     assert computing[-1][2] == pytest.approx(said, abs=2e-4)
     assert "".join(digit for digit, _, _ in computing) == "065432010" + "010234560"
 

@@ -8,7 +8,7 @@ from patience import Clock
 
 torch = pytest.importorskip("torch")
 
-from mpitrain.cli.bench import forecast, models, step, stragglers  # noqa: E402
+from mpitrain.cli.bench import models, step, stragglers  # noqa: E402
 from mpitrain.cli.bench import ways as bench_ways  # noqa: E402
 from mpitrain.cli.bench.ways import Way  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
@@ -30,7 +30,7 @@ PROFILE = Profile(
 def clock(monkeypatch):
     """A clock that only the layers of a replay move."""
     found = Clock()
-    for module in (models, forecast, bench_ways):
+    for module in (models, bench_ways):
         monkeypatch.setattr(module, "time", found)
     return found
 
@@ -83,14 +83,10 @@ def test_a_device_catches_up_what_the_host_was_late_but_not_a_long_wait(clock):
 
 
 @pytest.mark.usefixtures("clock")
-def test_the_measured_profile_has_the_gradients_in_their_order():
+def test_a_way_computes_as_long_as_its_profile_says():
     model, loss = models.replay(PROFILE, rank=0)
-    found = forecast.profile(Way("no_exchange", model, loss), "few")
-    ready, nbytes, _ = found.gradients()
-    assert nbytes == [40, 800, 4000]
-    assert ready == pytest.approx([0.001, 0.011, 0.017])
-    assert found.backward == pytest.approx(PROFILE.backward)
-    assert found.forward == pytest.approx(PROFILE.forward)
+    seconds = Way("no_exchange", model, loss).computing_seconds()
+    assert seconds == pytest.approx(PROFILE.forward + PROFILE.backward, abs=2 * models.LATE)
 
 
 @pytest.mark.parametrize(
@@ -161,41 +157,10 @@ def test_the_table_takes_differences_within_rounds():
         "no_exchange": [t + 0.5 for t in drifting],
         "wait_free": [t + 0.75 for t in drifting],
     }
-    text = step.table(
-        samples,
-        {"wait_free": 1.5},
-        {"wait_free": 1.25},
-        torch.nn.Linear(2, 1),
-        "few",
-        {"when": "", "how": "", "where": ""},
-    )
+    text = step.table(samples, torch.nn.Linear(2, 1), "few", {"when": "", "how": "", "where": ""})
     row = text.splitlines()[-1].split()
-    assert row[0] == "wait_free" and row[-2:] == ["1500.00", "1250.00"]
+    assert row[0] == "wait_free"
     assert row[7:10] == ["250.00", "250.00", "250.00"]
-
-
-def ours(name, schedule, sizes):
-    """A Way of ours whose buckets hold one parameter each, of so many bytes."""
-    buckets = [SimpleNamespace(slots=[None], span=SimpleNamespace(nbytes=size)) for size in sizes]
-    optimizer = SimpleNamespace(
-        layout={"schedule": schedule},
-        gradients=SimpleNamespace(arena=SimpleNamespace(buckets=buckets)),
-    )
-    return SimpleNamespace(name=name, schedule=schedule, optimizer=optimizer)
-
-
-def test_the_ideal_is_that_of_the_papers():
-    alone = {"t_ar": 0.5, "t_rs": 0.25, "t_ag": 0.125}
-    model = Profile("m", "", (Layer("a", 400, 0.1, 0.2),))
-
-    def ideal(schedule):
-        return forecast.ideal(
-            ours("x", schedule, [400]), model, lambda _, size: size / 4000, 0.01, alone
-        )
-
-    assert ideal("at_end") == pytest.approx(0.1 + 0.2 + 0.5 + 0.01)
-    assert ideal("wait_free") == pytest.approx(0.1 + 0.5 + 0.1 + 0.01)
-    assert ideal("dear") == pytest.approx(0.125 + 0.25 + 0.01)
 
 
 @pytest.mark.long

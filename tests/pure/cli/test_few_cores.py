@@ -14,7 +14,7 @@ from mpitrain.cli.perfmodel import (  # noqa: E402
     profiles,  # noqa: E402
     step_model,
 )
-from mpitrain.cli.perfmodel.event_clock import Clock, MessageCost, share_cores  # noqa: E402
+from mpitrain.cli.perfmodel.clock import Clock, MessageCost, share_cores  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer  # noqa: E402
 from mpitrain.collectives.machine import Link, Machine  # noqa: E402
 from mpitrain.compressors import Int8  # noqa: E402

@@ -6,8 +6,10 @@ import pytest
 
 from mpitrain.cli import main
 from mpitrain.cli.describe import published
-from mpitrain.cli.perfmodel import clock, links, profiles
+from mpitrain.cli.perfmodel import links, profiles
+from mpitrain.cli.perfmodel.network import Host
 from mpitrain.cli.perfmodel.profiles import Layer, Profile
+from mpitrain.cli.perfmodel.timeline import TrainingThread, simulate_step
 from mpitrain.collectives.machine import Link, Machine
 from mpitrain.comm import table
 from mpitrain.errors import UsageError
@@ -29,7 +31,12 @@ def per_byte(seconds):
 
 
 def seconds(schedule, price, ends=None, profile=None):
-    return clock.step(profile or even(), schedule, price, ends).seconds
+    return simulate_step(profile or even(), schedule, price, ends).seconds
+
+
+def busy(cores):
+    """A thread whose layers need a whole core."""
+    return TrainingThread(cores, Host(program_load=1.0))
 
 
 EACH = tuple(range(1, 11))
@@ -75,13 +82,13 @@ def test_the_planned_cut_is_at_least_as_good_as_others(name):
 @pytest.mark.parametrize("t_ar", [0.05, 0.15])
 def test_where_communication_takes_a_core_hiding_it_gains_nothing(t_ar):
     price = per_byte(t_ar)
-    for name in ("at_end", "wait_free", "dear"):
-        found = clock.step(even(), name, price, EACH, slowed=1.0)
-        assert found.seconds == pytest.approx(0.3 + t_ar, abs=0.1 * t_ar + FLAGS)
-        assert found.exposed == pytest.approx(found.seconds - 0.3)
-        free = clock.step(even(), name, price, EACH, slowed=0.0)
-        half = clock.step(even(), name, price, EACH, slowed=0.5)
-        assert free.seconds <= half.seconds <= found.seconds
+    for name in TABLE:
+        one, two = (
+            simulate_step(even(), name, price, EACH, cpu_cost=price, thread=busy(cores)).seconds
+            for cores in (1, 2)
+        )
+        assert one == pytest.approx(0.3 + t_ar, abs=FLAGS)
+        assert two == pytest.approx(seconds(name, price, EACH))
 
 
 def test_thousands_of_gradients_are_cut_as_well_as_hundreds():

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from mpitrain.gradients.arena import ALIGN, BUCKET_BYTES, Arena, cut
-from mpitrain.gradients.schedule import TABLE, AtEnd, InOrder, Interval, priority_order, timeline
+from mpitrain.gradients.schedule import TABLE, AtEnd, InOrder, priority_order
 
 
 def test_every_parameter_is_in_exactly_one_bucket_and_none_is_over_its_limit():
@@ -107,23 +107,16 @@ def test_every_schedule_starts_every_bucket_once_in_index_order(name):
             assert [*started, *schedule.end()] == list(range(count))
 
 
-def test_wait_free_hides_on_the_clock_what_at_end_exposes():
-    ready, seconds = (1.0, 2.0, 3.0), (1.5, 1.5, 1.0)
-    assert timeline(AtEnd(range(3)), ready, seconds, 3.0) == [
-        Interval(0, 3.0, 4.5),
-        Interval(1, 4.5, 6.0),
-        Interval(2, 6.0, 7.0),
-    ]
-    assert timeline(InOrder(range(3)), ready, seconds, 3.0) == [
-        Interval(0, 1.0, 2.5),
-        Interval(1, 2.5, 4.0),
-        Interval(2, 4.0, 5.0),
-    ]
+def test_wait_free_starts_in_backward_what_at_end_starts_afterwards():
+    for schedule, early, late in [(AtEnd, [], [0, 1, 2]), (InOrder, [0, 1], [2])]:
+        made = schedule(range(3))
+        assert [part for bucket in range(3) for part in made.full(bucket)] == early
+        assert list(made.end()) == late
 
 
 def test_wait_free_holds_back_a_bucket_that_is_full_too_soon():
-    intervals = timeline(InOrder(range(3)), (2.0, 1.0, 3.0), (1.0, 1.0, 1.0), 3.0)
-    assert [(i.part, i.start) for i in intervals] == [(0, 2.0), (1, 3.0), (2, 4.0)]
+    schedule = InOrder(range(3))
+    assert [schedule.full(1), schedule.full(0)] == [(), (0, 1)]
 
 
 def test_priority_lets_low_layers_overtake_what_waits():
@@ -146,8 +139,8 @@ def test_priority_order_is_a_permutation_that_never_starts_what_is_not_ready():
         order = priority_order(owners, ready, seconds, 5.0, window=generator.randint(1, 3))
         assert sorted(order) == list(range(len(owners)))
         schedule = InOrder(owners, order)
-        for interval in timeline(schedule, ready, seconds, 5.0):
-            assert interval.start >= ready[owners[interval.part]]
+        for bucket in range(len(ready)):
+            assert all(owners[part] <= bucket for part in schedule.full(bucket))
 
 
 def test_the_order_of_many_parts_takes_few_looks_at_them():
