@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cache, partial
-from types import CodeType, FunctionType
+from types import FunctionType
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -90,7 +90,7 @@ def static_objection(optimizer: Optimizer) -> str | None:
         return f"holds objects other than plain data in {place}"
     if type(optimizer).state_dict is not Optimizer.state_dict:
         return "overrides state_dict()"
-    if methods := _user_facing_methods(type(optimizer)):
+    if methods := _mode_switches(type(optimizer)):
         return f"has methods that may change all parameters ({', '.join(sorted(methods))})"
     if any(map(is_wrapper, params)):
         return "has parameters that wrap other tensors"
@@ -138,34 +138,34 @@ def _is_plain(value: Any, param_ids: set[int]) -> bool:
     if isinstance(value, dict):
         value = list(value.items())
     elif isinstance(value, FunctionType):
-        value = [cell.cell_contents for cell in value.__closure__ or ()]
+        return value.__closure__ is None  # a closure may hold parameters
     if isinstance(value, (list, tuple, set, frozenset)):
         return all(_is_plain(item, param_ids) for item in value)
     return type(value) is Tensor and id(value) not in param_ids
 
 
-def _user_facing_methods(cls: type) -> set[str]:
-    """Return the public methods that reach the state and that the class itself does not call.
+def _mode_switches(cls: type) -> set[str]:
+    """Return the public methods without arguments that a class adds to torch's optimizers.
 
-    Examples are `train()` and `eval()` of schedule-free optimizers.
+    Examples are `train()` and `eval()` of schedule-free optimizers. They rewrite the parameters
+    from the whole state, which the trial of `step()` cannot show.
     """
-    uses: dict[str, set[str]] = defaultdict(set)
-    for base in cls.__mro__[: cls.__mro__.index(Optimizer)]:
-        if base.__module__.startswith("torch.optim."):
-            continue  # known to be harmless, such as Adagrad.share_memory
-        for name, value in vars(base).items():
-            if isinstance(value, FunctionType):
-                uses[name] |= _referenced_names(inspect.unwrap(value).__code__)
-    reaching = {"state", "param_groups"}
-    for _ in uses:  # transitive closure
-        reaching |= {name for name, names in uses.items() if names & reaching}
-    uncalled = (reaching & uses.keys()).difference(*uses.values())
-    return {name for name in uncalled if not name.startswith("_") and not hasattr(Optimizer, name)}
+    return {
+        name
+        for base in cls.__mro__[: cls.__mro__.index(Optimizer)]
+        if not base.__module__.startswith(("torch.optim.", "mpitrain."))
+        for name, method in vars(base).items()
+        if not name.startswith("_") and not hasattr(Optimizer, name)
+        if isinstance(method, FunctionType) and _takes_no_arguments(method)
+    }
 
 
-def _referenced_names(code: CodeType) -> set[str]:
-    nested = [_referenced_names(const) for const in code.co_consts if isinstance(const, CodeType)]
-    return set(code.co_names).union(*nested)
+def _takes_no_arguments(method: FunctionType) -> bool:
+    try:
+        inspect.signature(method).bind("self")
+    except TypeError:
+        return False
+    return True
 
 
 def switches(options: Options, exact: tuple[type, ...] = (str,)) -> list[Any]:

@@ -200,6 +200,14 @@ def test_options_that_hold_parameters_and_an_own_state_dict_prevent_parts():
     assert static_objection(saving([param])) == "overrides state_dict()"
 
 
+def test_a_method_without_arguments_may_switch_modes_and_a_helper_does_not():
+    params = [torch.nn.Parameter(torch.ones(9))]
+    helped = type("Helped", (Plain,), {"validate": lambda self, betas: None})
+    switching = type("Switching", (Plain,), {"train": lambda self, mode=True: None})
+    assert static_objection(helped(params)) is None
+    assert "(train)" in static_objection(switching(params))
+
+
 class DecaysMatrices(Plain):
     """Works by element, but not on a flat piece. At a warm-up rate the difference is tiny."""
 
