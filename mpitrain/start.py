@@ -204,7 +204,6 @@ def _end(run_dir, me, error, signalled=False):
         _fail(run_dir, me, "KeyboardInterrupt", "interrupted", "", 130)
     if isinstance(error, bdb.BdbQuit) and not os.isatty(0):
         error = errors.UsageError(NO_INPUT).with_traceback(error.__traceback__)
-    error = loader_workers.explain(error)
     if first := isinstance(error, errors.Error) and _handled_by_program(error):
         if isinstance(error, errors.Disagreement):  # in a call that has not noted it
             handled.note(first)

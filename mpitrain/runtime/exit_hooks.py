@@ -9,7 +9,6 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
-UNGUARDED_EXIT_CODE = 79  # of a worker process that runs the main program again
 MAIN_GUARD_HINT = (
     "a worker process started by forkserver or spawn (such as a DataLoader's) imports the "
     "program again: put the main code under `if __name__ == '__main__':`"
@@ -65,7 +64,7 @@ def thread_as_rank() -> Iterator[None]:
 def refuse_worker() -> NoReturn:
     """End a worker that runs the main program again. A traceback would bury the hint."""
     print(f"mpitrain.init: {MAIN_GUARD_HINT}", file=sys.stderr, flush=True)
-    os._exit(UNGUARDED_EXIT_CODE)
+    os._exit(1)
 
 
 def on_failure(function: Callable[[Exception], None]) -> None:

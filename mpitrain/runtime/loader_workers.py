@@ -15,13 +15,12 @@ import os
 import pickle
 import sys
 import tempfile
-import traceback
 import types
 from multiprocessing import reduction
 from typing import Any
 
 from mpitrain.errors import UsageError
-from mpitrain.runtime import cleanup, exit_hooks, launch, mpi_lifecycle
+from mpitrain.runtime import cleanup, launch, mpi_lifecycle
 from mpitrain.utils import rdma
 
 MAX_TEMP_DIR = 75  # bytes: a socket's path may have 107, and multiprocessing appends 32
@@ -54,15 +53,6 @@ def prepare(launch_name: str | None) -> None:
                 f"{hazard}. They import the program again and do not see its later state; "
                 "torch.distributed is not initialized in them, so give the dataset its rank"
             )
-
-
-def explain(error: BaseException) -> BaseException:
-    """Return the error to report, with the remedy if it is a known failure of loader workers."""
-    loaders = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    workers = [worker for loader in loaders for worker in getattr(loader, "_workers", None) or ()]
-    if exit_hooks.UNGUARDED_EXIT_CODE in (getattr(worker, "exitcode", None) for worker in workers):
-        return UsageError(exit_hooks.MAIN_GUARD_HINT).with_traceback(error.__traceback__)
-    return error
 
 
 def _dump(value: Any, file: Any, protocol: int | None = None) -> None:
