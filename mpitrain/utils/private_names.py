@@ -2,11 +2,12 @@
 
 Each library has one module that declares the names that a feature needs, beside the code that uses
 them. An owner is a path for `pkgutil.resolve_name`. With "()" behind a class, the names are
-attributes of its objects. "a|b" stands for a name that differs between the supported versions.
+attributes of its objects. Those are found missing only when they are used, because creating an
+object may need a process group or a GPU; a test looks for them in the library's source.
+"a|b" stands for a name that differs between the supported versions.
 """
 
 import functools
-import inspect
 import pkgutil
 import re
 import sys
@@ -40,8 +41,10 @@ def declare(feature: str, owner: str, names: str) -> None:
 def find_problem(feature: str) -> str:
     """Return which of a feature's names are missing and what to do, or "" if all exist."""
     missing = [".".join(pair) for pair in FEATURES[feature] if not _exists(*pair)]
-    if not missing:
-        return ""
+    return _describe_missing(feature, missing) if missing else ""
+
+
+def _describe_missing(feature: str, missing: list[str]) -> str:
     library = re.split("[.:]", missing[0])[0]
     version = getattr(sys.modules.get(library), "__version__", "")
     return (
@@ -61,8 +64,13 @@ def require(feature: str) -> None:
 def is_available(feature: str) -> bool:
     """Return whether all names exist, for a feature that training can do without. Logs if not."""
     if problem := find_problem(feature):
-        get_logger(__name__).warning("mpitrain: %s; continuing without it", problem)
+        _log_once(problem)
     return not problem
+
+
+@functools.cache
+def _log_once(problem: str) -> None:
+    get_logger(__name__).warning("mpitrain: %s; continuing without it", problem)
 
 
 def needs(feature: str, owner: str, names: str, **otherwise: Any) -> Callable[[Function], Function]:
@@ -75,7 +83,16 @@ def needs(feature: str, owner: str, names: str, **otherwise: Any) -> Callable[[F
             if otherwise and not is_available(feature):
                 return otherwise["default"]
             require(feature)
-            return function(*args, **kwargs)
+            try:
+                return function(*args, **kwargs)
+            except AttributeError as error:
+                if error.name not in re.split("[ |]", names):
+                    raise
+                problem = _describe_missing(feature, [f"{owner}.{error.name}"])
+                if not otherwise:
+                    raise NotInThisVersion(problem) from error
+                _log_once(problem)
+                return otherwise["default"]
 
         return cast(Function, call)
 
@@ -105,21 +122,4 @@ def _exists(owner: str, name: str) -> bool:
         found = pkgutil.resolve_name(owner.removesuffix("()"))
     except (ImportError, AttributeError):
         return False
-    names = name.split("|")
-    if any(hasattr(found, each) for each in names):
-        return True
-    return owner.endswith("()") and any(_may_use(x, names) for x in getattr(found, "__mro__", ()))
-
-
-def _may_use(cls: type, names: list[str]) -> bool:
-    """Look in the methods' code, because creating an object may need a process group or a GPU."""
-    members = [x.fget if isinstance(x, property) else x for x in vars(cls).values()]
-    known = {*LIBRARIES, *sys.stdlib_module_names, cls.__module__.partition(".")[0]}
-    for method in map(inspect.unwrap, filter(inspect.isfunction, members)):
-        # A program may have replaced the method that held the name, as a profiler does.
-        package = str(getattr(method, "__module__", "")).partition(".")[0]
-        if not inspect.isfunction(method) or package not in known:
-            return True
-        if any(name in method.__code__.co_names + method.__code__.co_consts for name in names):
-            return True
-    return False
+    return owner.endswith("()") or any(hasattr(found, each) for each in name.split("|"))

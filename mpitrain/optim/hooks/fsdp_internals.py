@@ -7,7 +7,7 @@ import torch
 from mpitrain.errors import UsageError
 from mpitrain.utils.dtensors import shard_of
 from mpitrain.utils.private_names import LIBRARIES, require
-from mpitrain.utils.torch_compat import FSDP, Unit, count_hooks, units_of  # noqa: F401
+from mpitrain.utils.torch_compat import FSDP, Unit, units_of
 
 
 def checked_units(modules: list[Any]) -> list[Unit]:

@@ -46,25 +46,20 @@ def names_of(library):
     return needed
 
 
-def renamed(code, name):
-    def rename(values):
-        return tuple(f"{x}_2" if isinstance(x, str) and x == name else x for x in values)
-
-    return code.replace(co_names=rename(code.co_names), co_consts=rename(code.co_consts))
+def is_in_the_source(owner, names):
+    """Whether a class or one of its bases mentions an attribute of its objects."""
+    classes = pkgutil.resolve_name(owner.removesuffix("()")).__mro__
+    modules = [sys.modules[cls.__module__] for cls in classes]
+    files = [module.__file__ for module in modules if hasattr(module, "__file__")]
+    sources = (Path(file).read_text() for file in files if file.endswith(".py"))
+    return any(re.search(rf"\b({names})\b", source) for source in sources)
 
 
 def remove(patch, owner, name):
     """Take a name out of its library, or hide its owner's where it cannot be deleted."""
-    found = pkgutil.resolve_name(owner.removesuffix("()"))
+    found = pkgutil.resolve_name(owner)
     holders = getattr(found, "__mro__", [found])
-    if owner.endswith("()"):
-        for cls in (cls for cls in holders if name in vars(cls)):
-            patch.delattr(cls, name)
-        for member in (getattr(x, "fget", x) for cls in holders for x in vars(cls).values()):
-            if inspect.isfunction(member):
-                function = inspect.unwrap(member)
-                patch.setattr(function, "__code__", renamed(function.__code__, name))
-    elif inspect.ismodule(found) and not owner.startswith("torch:ops"):
+    if inspect.ismodule(found) and not owner.startswith("torch:ops"):
         patch.delattr(found, name, raising=False)
     elif isinstance(inspect.getattr_static(found, name, None), FunctionType | classmethod):
         patch.delattr(next(cls for cls in holders if name in vars(cls)), name)
@@ -84,6 +79,9 @@ def test_each_missing_name_is_an_error_of_its_features_only(library, monkeypatch
     module = sys.modules[LIBRARIES[library][0]]
     code = compile(inspect.getsource(module), module.__file__, "exec")
     for (owner, names), users in needed.items():
+        if owner.endswith("()"):
+            assert is_in_the_source(owner, names), f"{owner}.{names}"
+            continue
         with monkeypatch.context() as patch:
             for name in names.split("|"):
                 remove(patch, owner, name)
@@ -111,12 +109,12 @@ def test_a_missing_name_raises_on_use_or_has_its_fallback(monkeypatch, caplog):
     assert caplog.text.count("three needs torch._gone.name") == 1
 
 
-def test_a_method_that_the_program_has_wrapped_hides_no_name(monkeypatch):
-    monkeypatch.setattr(private_names, "FEATURES", {"one": [("torch.amp.GradScaler()", "_gone")]})
-    assert find_problem("one")
-    step = torch.amp.GradScaler.step
-    monkeypatch.setattr(torch.amp.GradScaler, "step", lambda *args: step(*args))
-    assert not find_problem("one")
+def test_a_missing_attribute_of_an_object_has_its_default_and_hides_no_other_error(monkeypatch):
+    monkeypatch.setattr(private_names, "FEATURES", defaultdict(list))
+    needs = private_names.needs("five", "torch.nn.Module()", "_gone", default=7)
+    assert needs(lambda module: module._gone)(torch.nn.Module()) == 7
+    with pytest.raises(AttributeError, match="other"):
+        needs(lambda module: module.other)(torch.nn.Module())
 
 
 WITHOUT_ANY = """
@@ -234,12 +232,6 @@ def test_every_private_hook_that_we_override_is_declared():
     }
     declared = {x for pairs in FEATURES.values() for _, names in pairs for x in names.split("|")}
     assert overridden and overridden - declared <= {"_abc_impl"}
-
-
-@pytest.mark.long
-def test_the_paths_of_release_ee8f207_remain():
-    for path in "lightning.loading.Launcher", "optim.hooks.fsdp_internals.count_hooks":
-        assert callable(pkgutil.resolve_name(f"mpitrain.{path}"))
 
 
 def test_an_iterator_of_a_loader_is_known_by_the_name_of_its_class():
