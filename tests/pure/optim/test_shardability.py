@@ -283,7 +283,7 @@ def test_a_huge_square_matrix_with_factored_state_is_updated_in_parts(monkeypatc
         return torch.nn.Linear(6, 6).double()
 
     for module in ("lasting", "shardability"):
-        monkeypatch.setattr(f"mpitrain.optim.updates.{module}.MAX_NUMEL", 20)
+        monkeypatch.setattr(f"mpitrain.optim.deferred.{module}.MAX_NUMEL", 20)
     check(mode, warm_up, make=Factored, build=build)
 
 
