@@ -16,6 +16,7 @@ from mpitrain import horovod as hvd
 from mpitrain import lightning, transformers
 from mpitrain.compressors.exchange import two_step
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
+from mpitrain.synchronizers.rounds import Rounds
 from mpitrain.utils.protocols import Comm
 
 
@@ -32,8 +33,8 @@ class OwnTopK(mt.TopK):
     pass
 
 
-class OwnRounds:
-    """Is not derived from `Rounds`."""
+class OwnRounds(Rounds):
+    pass
 
 
 class OwnSynchronizer:

@@ -82,7 +82,7 @@ class AveragingScope:
 
     def _average(self, tensors: Mapping[str, Tensor]) -> None:
         if self._local:
-            average_differing(tensors, self._method._strategy.metered_comm)
+            average_differing(tensors, self._method._strategy.communication.metered_comm)
 
     def _derived(self) -> dict[str, Tensor]:
         """Return the weights in the callbacks' states, such as moving averages."""

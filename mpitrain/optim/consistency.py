@@ -23,6 +23,7 @@ from mpitrain.data import checks
 from mpitrain.errors import Disagreement
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.optim.step_checks import Faults
+from mpitrain.synchronizers.inner.optimizer_state import UserOptions
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.utils import refusals
 from mpitrain.utils.digests import are_close, sketch
@@ -319,10 +320,12 @@ class ConsistencyCheck:
         comm: Comm,
         sync: SchedulerSync,
         drift: DriftCheck,
+        user_options: UserOptions,
     ) -> None:
         compare = partial(check_equal, comm=comm, remedy=f": {REMEDY}")
         self.hyperparameters = Hyperparameters(optimizer, compare)
         self._drift = drift
+        self._user_options = user_options
         self._gradients = gradients
         self._comm = comm
         self._sync = sync
@@ -347,7 +350,7 @@ class ConsistencyCheck:
         if step == 0 or self._sync.may_scale:
             scaler = self._sync.active_scaler()
         if rounds.local:  # each rank has its own loss scale, and its own estimates in the groups
-            return self.hyperparameters.checksum(None, "", rounds.user_options.groups)
+            return self.hyperparameters.checksum(None, "", self._user_options.groups)
         if self._gradients.attendance.joining:  # ranks without batches do not call their scaler
             scaler = None
         return self.hyperparameters.checksum(scaler, self._gradients.places.format)

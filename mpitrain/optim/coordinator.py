@@ -157,7 +157,9 @@ class Coordinator:
             others=dict(replica.model.named_parameters()),
             meter=meter,
         )
-        control = None if self.strategy.between_nodes else comm.control  # it spans all ranks
+        control = (
+            None if self.strategy.communication.between_nodes else comm.control
+        )  # it spans all ranks
         self.gradients = self._create_reducer(params, schedule, options["bucket_bytes"], control)
         self.changes = ChangeTracker(self.gradients, control)
         self.update = self._create_update(schedule, options["shard_state"])
@@ -166,7 +168,12 @@ class Coordinator:
             replica.optimizer, self.gradients, comm, replica.model, self.strategy.rounds, sync
         )
         self.consistency = ConsistencyCheck(
-            replica.optimizer, self.gradients, comm, sync, self.strategy.drift
+            replica.optimizer,
+            self.gradients,
+            comm,
+            sync,
+            self.strategy.drift,
+            self.strategy.user_options,
         )
         self.first_step: FirstStep | None = FirstStep(comm)
         self._attach_gradient_hooks(hooks)
@@ -180,18 +187,20 @@ class Coordinator:
         control: Control | None,
     ) -> Gradients:
         strategy = self.strategy
-        channel = strategy.channel
-        group = strategy.gradient_comm
-        layout = updates.layout(schedule, group.size, strategy.on_device) | strategy.layout
+        channel = strategy.communication.channel
+        group = strategy.communication.gradient_comm
+        layout = (
+            updates.layout(schedule, group.size, strategy.communication.on_device) | strategy.layout
+        )
         return Gradients(
             params,
             self.replica.names,
             lane=channel,
-            transport=strategy.transport,
+            transport=strategy.communication.transport,
             schedule=schedules.TABLE[schedule],
             limit=BUCKET_BYTES if bucket_bytes == "auto" else bucket_bytes,
             on_begin=control.start if control else lambda: None,
-            buffers=strategy.buffers,
+            buffers=strategy.communication.buffers,
             sparse=sparse_parameters(self.replica.model, params),
             rows=lambda sparse: exchange_rows(sparse, channel, group.rank, group.size),
             place=(group.rank, group.size),
@@ -202,17 +211,19 @@ class Coordinator:
     def _create_update(self, schedule: str, shard_state: bool | None) -> Any:
         replica = self.replica
         strategy = self.strategy
-        comm = strategy.metered_comm
+        comm = strategy.communication.metered_comm
         update = updates.make(
             schedule, replica.optimizer, self.gradients, replica.model, comm, shard_state
         )
         detach = update.detach if comm.size > 1 else lambda: None
-        self._cleanup.callback(strategy.gradient_comm.retire, strategy.channel, detach)
+        self._cleanup.callback(
+            strategy.communication.gradient_comm.retire, strategy.communication.channel, detach
+        )
         return update
 
     def _create_autotuner(self, comm: Comm, options: Options, schedule: str) -> Trials:
         # Autotuning uses the host's clock, and over NCCL the host does not wait.
-        can_time = not self.strategy.over_nccl
+        can_time = not self.strategy.communication.over_nccl
         return Trials(
             self.gradients,
             schedule=options["schedule"] if can_time else schedule,
@@ -227,8 +238,8 @@ class Coordinator:
         if trace.started():  # before the gradient hooks, which wait at the end of backward
             self._cleanup.callback(Phases(self.replica.model).detach)
         self._cleanup.callback(hooks.detach)
-        reduces_in_backward = strategy.between_nodes or not strategy.rounds.local
-        if reduces_in_backward and strategy.gradient_comm.size > 1:
+        reduces_in_backward = strategy.communication.between_nodes or not strategy.rounds.local
+        if reduces_in_backward and strategy.communication.gradient_comm.size > 1:
             hooks.attach(self.gradients)
 
     def _watch_model(self, comm: Comm, on_lazy_init: Callable[[], object]) -> None:
@@ -322,9 +333,9 @@ class Coordinator:
 
     def pin_buckets(self) -> None:
         """Before a save, stop tuning the buckets if results depend on them. Collective."""
-        comm = self.strategy.gradient_comm
+        comm = self.strategy.communication.gradient_comm
         sum_order_varies = comm.size > 2 and not getattr(comm, "reproducible", False)
-        if self.strategy.codecs or sum_order_varies:
+        if self.strategy.communication.codecs or sum_order_varies:
             self.autotuner.pin()
 
     def continue_from(self, old: "Coordinator") -> None:

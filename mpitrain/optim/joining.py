@@ -76,7 +76,7 @@ class Joining:
         idle = self._attendance.announce
         self._attendance.listen(self.announce)
         self._attendance.begin(divide)
-        self._rounds.stays = True
+        self._rounds.may_switch = False
         for norm in self._norms:
             norm.listen(self._note_norm)
         try:
@@ -86,7 +86,7 @@ class Joining:
         finally:
             self._attendance.end()
             self._attendance.listen(idle)
-            self._rounds.stays = False
+            self._rounds.may_switch = True
             for norm in self._norms:
                 norm.listen(None)
 

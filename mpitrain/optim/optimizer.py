@@ -77,13 +77,13 @@ class _ParameterCheck:
         if parts.strategy.rounds.uneven:
             return  # the other ranks do not make this step, so their count would differ
         self._unchecked_steps += 1
-        if 0 < every <= self._unchecked_steps and parts.strategy.rounds.level:
+        if 0 < every <= self._unchecked_steps and parts.strategy.rounds.in_sync:
             self._compare(parts)
 
     def compare_after_join(self, parts: Coordinator, every: int) -> None:
         """Make up for the comparisons that local steps have left out within `join`."""
         rounds = parts.strategy.rounds
-        if every and rounds.local and rounds.level and not rounds.uneven:
+        if every and rounds.local and rounds.in_sync and not rounds.uneven:
             self._compare(parts)
 
     def _compare(self, parts: Coordinator) -> None:
@@ -257,7 +257,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Do what all ranks do together after a round. In `join`, also those without batches."""
         parts = self._parts
         rounds = parts.strategy.rounds
-        buffers = parts.strategy.buffers
+        buffers = parts.strategy.communication.buffers
         if buffers.enabled:
             buffers.update()
         # The control all-reduce carries requests to stop or to save. The next one, a round later,
@@ -514,7 +514,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Apply `change`; return the new tensors, or raise on all ranks if any finds a fault."""
         old = self._parts.replica
         rounds = self._parts.strategy.rounds
-        if rounds.clerk:
+        if rounds.asynchronous:
             rounds.finish()  # a late asynchronous rank cannot end its step while we block
         own_problem = None
         try:
@@ -687,7 +687,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         strategy = self._parts.strategy
         inner = state_dict.get("state", {})
         # A copy on the host would double the size of a file of torch.save.
-        packed_inner = None if inner and strategy.on_device else inner
+        packed_inner = None if inner and strategy.communication.on_device else inner
         plan = extra.pop("plan")
         extra["method"] = strategy.state.pack(extra["method"], inner=packed_inner, plan=plan)
         if not inner:

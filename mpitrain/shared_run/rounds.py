@@ -30,7 +30,7 @@ from mpitrain.shared_run.member import LOG, Member
 from mpitrain.shared_run.schedule import RESTARTED
 from mpitrain.shared_run.store import FINISHING, STOPPED, Store
 from mpitrain.shared_run.weights import Weights
-from mpitrain.synchronizers.rounds import JobRounds, Tools
+from mpitrain.synchronizers.rounds import Rounds, Tools
 from mpitrain.utils.refusals import refuse
 
 if TYPE_CHECKING:
@@ -40,8 +40,10 @@ MAX_BATCHES_PER_STEP = 10_000
 LOOP = "`for batch in run.batches(sampler, loader):`"
 
 
-class SharedRounds(JobRounds):
+class SharedRounds(Rounds):
     """Counts this job's steps on all ranks, and lets rank 0 act as its `Member`."""
+
+    between_jobs = True
 
     def __init__(
         self, run: SharedRun, tools: Tools, model: torch.nn.Module, options: dict[str, Any]

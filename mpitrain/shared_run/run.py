@@ -19,7 +19,7 @@ from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.shared_run.rounds import SharedRounds
 from mpitrain.synchronizers import checks
-from mpitrain.synchronizers.rounds import JobGroup, JobRounds, Tools
+from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
 
 
 class SharedRun(JobGroup):
@@ -190,7 +190,8 @@ class SharedRun(JobGroup):
             )
         return self._rounds
 
-    def _attach(self, tools: Tools, model: torch.nn.Module, options: dict[str, Any]) -> JobRounds:
+    def attach(self, tools: Tools, model: torch.nn.Module, options: dict[str, Any]) -> Rounds:
+        """Return the rounds of an optimizer that has this run as `between`, and calls this."""
         if self._rounds is not None and self._rounds.active:
             raise UsageError(
                 "the jobs of a SharedRun must train the same parameters: create the optimizer with "

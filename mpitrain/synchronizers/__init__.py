@@ -32,8 +32,7 @@ from mpitrain.synchronizers.sparse_loco import SparseLoCo
 from mpitrain.synchronizers.ssp import SSP
 from mpitrain.synchronizers.stale import Stale
 
-# "server": each rank adds up a part of the gradients and hands it out, as all-reduces do for bsp
-TABLE = {"bsp": None, "server": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "cocod": CoCoD,
+TABLE = {"bsp": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "cocod": CoCoD,
          "easgd": EASGD, "gossip": Gossip, "stale": Stale, "ssp": SSP, "backup": Backup, "asp": ASP,
          "lasg": LASG, "sparse_loco": SparseLoCo, "one_bit_diloco": OneBitDiLoCo,
          "majority_vote": MajorityVote, "one_bit_adam": OneBitAdam, "lean_diloco": LeanDiLoCo}

@@ -11,11 +11,11 @@ from mpitrain.synchronizers.asynchronous.background import AsyncMethod, Report
 from mpitrain.synchronizers.asynchronous.parameter_server import ParameterServers
 from mpitrain.synchronizers.asynchronous.update_buffer import BufferPart, buffer_parts, part_bytes
 from mpitrain.synchronizers.inner.master_weights import on_master_weights
-from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import synchronize_devices, wait
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.rounds import Closure, EveryStep, Rounds, Step, Tools
 
 SEND_AFTER = 2  # this many updates of a rank are sent even if other ranks have none
 

@@ -15,10 +15,10 @@ from mpitrain.synchronizers.inner.optimizer_state import (
     get_hyperparameters,
     override_hyperparameters,
 )
-from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.replica import synchronize_devices
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.rounds import Closure, EveryStep, Rounds, Step, Tools
 
 MAX_LAG = 8  # steps; a straggler stores the mean of each, so beyond this the others wait
 LATE_LIMIT = 2  # a rank that is late this many times in a row gets no grace period

@@ -39,11 +39,11 @@ from mpitrain.synchronizers.asynchronous.delayed_reduce import (
     fill_gradients,
     run_closure,
 )
-from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import Flats, wait
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.rounds import Closure, EveryStep, Rounds, Step, Tools
 from mpitrain.synchronizers.stale import DelayedGradients
 from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils.flatten import norm

@@ -1,45 +1,16 @@
-"""The interfaces of transports and synchronizers."""
+"""What a synchronizer is, and what it may declare. `rounds` has its part in the training."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
-from torch import Tensor
-
 from mpitrain.compressors import ByName, Compressor
 from mpitrain.compressors.protocol import CompressorLike
-from mpitrain.gradients.arena import Arena, Part
-from mpitrain.synchronizers.rounds import JobGroup, Tools
-from mpitrain.utils.protocols import Work
+from mpitrain.errors import UsageError
+from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
 from mpitrain.utils.traits import Trait, Traits
 
 CompressorOption = Compressor | ByName | None  # the `compressor` argument, once checked
-
-
-class Transport(Protocol):
-    """Averages the parts of buckets over the ranks: `BSP` or `CompressedTransport`.
-
-    All ranks call `begin` once per backward pass, then `start` for each part in the same order.
-    After `Work.wait`, the flat and contiguous `part.span` holds the input of `optimizer.step()`.
-    """
-
-    def begin(self, arena: Arena, adds: bool) -> None:
-        """Begin a pass. `adds`: it accumulates onto the gradients of an earlier pass."""
-
-    def start(self, part: Part) -> Work:
-        """Launch the all-reduce of `part` without blocking."""
-
-    def start_on(self, part: Part, values: Tensor) -> Work:
-        """Launch the all-reduce of `values`, for a `part` that only describes their layout."""
-
-    def scatter(self, part: Part) -> Work:
-        """Launch the reduce-scatter, after which this rank's chunk of `part.bounds` is final."""
-
-    def hold(self, parts: Sequence[Part]) -> None:
-        """Prepare for an update of this rank's chunks of `parts`, which are parameters. Local."""
-
-    def gather(self, part: Part) -> Work:
-        """Launch the all-gather of the ranks' chunks."""
 
 
 class Synchronizer(Protocol):
@@ -48,8 +19,8 @@ class Synchronizer(Protocol):
     If the optimizer keeps master weights, a synchronizer of your own must update them too.
     """
 
-    def rounds(self, tools: Tools, /) -> object:
-        """Create the state of this method for an optimizer: a `Rounds`, or one with its members."""
+    def rounds(self, tools: Tools, /) -> Rounds:
+        """Create the state of this method for an optimizer. Collective."""
 
 
 if TYPE_CHECKING:  # mypy takes a dict of names and objects for a dict[str, object]
@@ -95,6 +66,18 @@ class SynchronizerTraits(Traits):
 def traits_of(synchronizer: Synchronizer | None) -> SynchronizerTraits:
     """Return the traits of `synchronizer`. None, which stands for "bsp", has the defaults."""
     return SynchronizerTraits(synchronizer)
+
+
+def create_rounds(synchronizer: Synchronizer, tools: Tools) -> Rounds:
+    """Return the rounds of `synchronizer`; raise UsageError if they are no `Rounds`. Collective."""
+    rounds = synchronizer.rounds(tools)
+    if not isinstance(rounds, Rounds) or hasattr(rounds, "level"):  # nothing would read it
+        raise UsageError(
+            f"synchronizer={synchronizer!r}: its rounds() must return a subclass of "
+            "mpitrain.synchronizers.rounds.Rounds, whose `in_sync` (not `level`) says whether all "
+            "ranks have the same model"
+        )
+    return rounds
 
 
 def resolve_between(synchronizer: Any, size: int, node_count: int) -> Any:

@@ -11,11 +11,11 @@ from mpitrain.synchronizers.asynchronous.delayed_reduce import (
     check_no_feedback,
     fill,
 )
-from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import Flats, clone
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.rounds import Closure, EveryStep, Rounds, Step, Tools
 
 
 @dataclass(frozen=True)

@@ -8,10 +8,10 @@ from mpitrain.comm.replicas import broadcast_optimizer_state, broadcast_paramete
 from mpitrain.synchronizers import checks
 from mpitrain.synchronizers.asynchronous import delayed_reduce
 from mpitrain.synchronizers.asynchronous.delayed_reduce import PipelinedMethod, ReduceBuffer
-from mpitrain.synchronizers.local_steps.local_base import Closure, LocalRounds, Step
+from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rounds import EveryStep, Rounds, Tools
+from mpitrain.synchronizers.rounds import Closure, EveryStep, Rounds, Step, Tools
 
 
 @dataclass(frozen=True)

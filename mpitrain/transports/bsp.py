@@ -14,6 +14,8 @@ class BSP:
     probes: a `MeteredComm`, which counts the parts without a bucket: those that autotuning times.
     """
 
+    residuals = None
+
     def __init__(self, lane, algorithm="auto", flags=None, probes=None):
         self.lane = lane
         self.algorithm = algorithm
@@ -53,6 +55,9 @@ class BSP:
     def gather(self, part):
         """Submit the second half: every rank's chunk to all ranks."""
         return self._half("all_gather", part)
+
+    def clear_rounding_errors(self):
+        """Do nothing: the gather is exact."""
 
     def _half(self, collective, part, op=None):
         if part.bucket is None and self._probes is not None:

@@ -181,7 +181,6 @@ class CompressedTransport:
         self._pipeline.continue_in_background()
 
     def clear_rounding_errors(self) -> None:
-        """Forget the rounding errors of gathered parameters, which a checkpoint does not hold."""
         self._chunks.errors.clear()
 
     def _launch(self, compressor: Compressor, part: Part, span: torch.Tensor) -> Work:

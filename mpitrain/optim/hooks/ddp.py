@@ -31,7 +31,6 @@ from mpitrain.optim.hooks.registered import (
     torch_optimizer,
 )
 from mpitrain.optim.options import check_no_optimizer_in_backward
-from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
 from mpitrain.utils import torch_compat
 from mpitrain.utils.checkpointable import Checkpointable
@@ -247,7 +246,7 @@ class DDPState(RegisteredMethod):
 
     def _check_sparse_between_nodes(self, sparse: Sequence[int]) -> None:
         """Refuse sparse gradients with between="nodes". Only the strategy resolves "auto"."""
-        if sparse and self._strategy.between_nodes:
+        if sparse and self._strategy.communication.between_nodes:
             self._release()
             raise UsageError(
                 "between='nodes' does not take sparse gradients under DDP, and lean_diloco has it "
@@ -275,8 +274,7 @@ class DDPState(RegisteredMethod):
 
         It does to a compressor with state, and to local steps without a given GradScaler.
         """
-        takes_local_steps = isinstance(self._strategy.rounds, LocalRounds)
-        may_miss_scaler = takes_local_steps and self._scaler is None
+        may_miss_scaler = self._strategy.rounds.has_local_steps and self._scaler is None
         if not (self._strategy.keeps_state or may_miss_scaler):
             return
         reference = weakref.WeakMethod(self._before_gradient)  # nodes are not collected
@@ -292,7 +290,7 @@ class DDPState(RegisteredMethod):
 
     def _take_over_buffers(self, ddp: DistributedDataParallel) -> None:
         """In local steps, DDP's broadcast would make ranks wait for each other in every forward."""
-        if isinstance(self._strategy.rounds, LocalRounds):
+        if self._strategy.rounds.owns_buffers:
             self._owns_buffers = ddp.broadcast_buffers
             ddp.broadcast_buffers = False
 

@@ -67,12 +67,12 @@ class _Reduction(Enum):
 
 def _choose_reduction(strategy: Strategy) -> _Reduction:
     """Local steps average no gradients, or with between="nodes" those of a node's ranks."""
-    size = strategy.gradient_comm.size
+    size = strategy.communication.gradient_comm.size
     if size == 1:
         return _Reduction.NOWHERE
     if not strategy.rounds.local:
         return _Reduction.IN_OWN_BUCKETS
-    if not strategy.between_nodes:
+    if not strategy.communication.between_nodes:
         return _Reduction.NOWHERE
     if size == 2:  # their sum has only one order
         return _Reduction.IN_DDP_BUCKETS
@@ -178,7 +178,7 @@ class BucketReducer:
             self._arena = self._assign_buckets(strategy.layout.get("codes"))
         for bucket in self._arena.buckets:
             bucket.missing = len(bucket.slots)
-        strategy.transport.begin(self._arena, self.accumulating)
+        strategy.communication.transport.begin(self._arena, self.accumulating)
         if not strategy.rounds.local:
             self._sample = strategy.drift.take()
 
@@ -193,7 +193,9 @@ class BucketReducer:
         if self._reduction is _Reduction.IN_OWN_BUCKETS:
             self._add(strategy, bucket)
         elif self._reduction is _Reduction.IN_DDP_BUCKETS:
-            work = strategy.channel.all_reduce(buffer, "mean", what=f"bucket {bucket.index()}")
+            work = strategy.communication.channel.all_reduce(
+                buffer, "mean", what=f"bucket {bucket.index()}"
+            )
             memory = Memory(allocation=buffer, values=buffer, gradients=[])
             self._in_flight.append(InFlight(work, memory, targets=[]))
         return future
@@ -208,7 +210,7 @@ class BucketReducer:
             slot.bucket.missing -= 1
             if slot.bucket.missing == 0:
                 self._launch(strategy, slot.bucket)
-                strategy.advance()
+                strategy.communication.advance()
 
     def _launch(self, strategy: Strategy, bucket: Bucket) -> None:
         (part,) = bucket.parts
@@ -220,9 +222,9 @@ class BucketReducer:
             self._flags = memory.values[-2 * CHECKSUM_BITS :]
             self._flags.copy_(_as_flags(self._sample.checksum), non_blocking=True)
         if self._kept:
-            work = part.work = strategy.transport.start(part)
+            work = part.work = strategy.communication.transport.start(part)
         else:
-            work = strategy.transport.start_on(part, memory.values)
+            work = strategy.communication.transport.start_on(part, memory.values)
         self._in_flight.append(InFlight(work, memory, gradients))
 
     def _allocate(self, bucket: Bucket) -> Memory:

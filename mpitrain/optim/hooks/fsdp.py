@@ -204,7 +204,7 @@ class FSDPState(RegisteredMethod):
             if self._owns_buffers:  # the program may have updated them after the round's last step
                 with strategy.model_average.on_replica():
                     if strategy.model_average.buffers_differ():
-                        strategy.buffers.synchronize()
+                        strategy.communication.buffers.synchronize()
             yield strategy
 
     @contextmanager

@@ -140,7 +140,9 @@ class ShardReducer:
         while self._handles:
             self._handles.pop().remove()
         for unit in self._units:
-            unit.restore_all_reduce(partial(self._strategy.gradient_comm.all_reduce, op="mean"))
+            unit.restore_all_reduce(
+                partial(self._strategy.communication.gradient_comm.all_reduce, op="mean")
+            )
 
     @torch_compat.disable_dynamo
     def _after_forward(self, unit: Unit, module: object, args: object, output: object) -> None:
@@ -219,7 +221,7 @@ class ShardReducer:
         is_due = unit.requires_all_reduce
         if is_due:
             self._missing.setdefault(bucket, set(bucket.slots)).discard(slot)
-        if strategy.rounds.local or strategy.gradient_comm.size == 1:
+        if strategy.rounds.local or strategy.communication.gradient_comm.size == 1:
             return
 
         param.grad = None
@@ -261,14 +263,14 @@ class ShardReducer:
         self._writers.wait()
         with self._own_stream():
             if not self._in_flight:
-                strategy.transport.begin(self._layout, self.accumulating)
+                strategy.communication.transport.begin(self._layout, self.accumulating)
                 for slot in self._layout.slots:
                     slot.used = False
             values, views = self._fill(bucket)
-            work = strategy.transport.start_on(bucket.parts[0], values)
+            work = strategy.communication.transport.start_on(bucket.parts[0], values)
             self._in_flight[bucket] = work, views
             if compressor is not None:
-                strategy.advance()
+                strategy.communication.advance()
 
     def _fill(self, bucket: Bucket) -> tuple[Tensor, dict[Slot, Tensor]]:
         """Move a bucket's held gradients into new memory. Return it, and a view for each slot."""
@@ -358,7 +360,9 @@ class ShardReducer:
     def _max_over_replicas(self, own: _PassFlags) -> _PassFlags:
         """All-reduce the flags in one message, and wait for the buckets in flight. Collective."""
         flat = torch.tensor(list(chain.from_iterable(own)), dtype=torch.int32, device="cpu")
-        work = self._strategy.flags_channel.all_reduce(flat, op="max", what="used parameters")
+        work = self._strategy.communication.flags_channel.all_reduce(
+            flat, op="max", what="used parameters"
+        )
         with self._own_stream():  # first, because only their waits launch their later phases
             for bucket_work, _ in self._in_flight.values():
                 bucket_work.wait()
@@ -398,7 +402,10 @@ def _layout_of(units: Sequence[Unit], params: Sequence[Tensor], strategy: Strate
     by_unit = [[large[id(param)] for param in unit.params if id(param) in large] for unit in units]
     order: list[int] = []
     groups = []
-    apart: dict[str, Any] = {"codes": strategy.codecs, "shardings": strategy.shardings}
+    apart: dict[str, Any] = {
+        "codes": strategy.communication.codecs,
+        "shardings": strategy.shardings,
+    }
     for own in *by_unit, small:
         kinds = kinds_of(shards, own, **apart)
         nbytes = [shards[i].nbytes for i in own]

@@ -42,9 +42,7 @@ from mpitrain.optim.options import Options, check_combination, check_momentum, r
 from mpitrain.runtime import handled
 from mpitrain.runtime.preemption.signals import is_stopping
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
-from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils import registered_methods, torch_compat
 from mpitrain.utils.checkpointable import Checkpointable, CheckpointTraits
 from mpitrain.utils.dtensors import is_dtensor
@@ -146,7 +144,11 @@ class RegisteredMethod:
             meter=meter,
             sum_over_shards=sum_over_shards,
         )
-        self._cleanup.callback(strategy.gradient_comm.retire, strategy.channel, lambda: None)
+        self._cleanup.callback(
+            strategy.communication.gradient_comm.retire,
+            strategy.communication.channel,
+            lambda: None,
+        )
         self._check_rounds_keep_step()
 
     def _compare_options(self, comm: Any) -> None:
@@ -157,9 +159,7 @@ class RegisteredMethod:
     def _check_rounds_keep_step(self) -> None:
         """Refuse a synchronizer that replaces `optimizer.step()` but has not declared it."""
         synchronizer = self._options["synchronizer"]
-        rounds = self._strategy.rounds
-        replaces_step = isinstance(rounds, LocalRounds) and rounds.replaces_step
-        if replaces_step and traits_of(synchronizer).replaces_step is None:
+        if self._strategy.rounds.replaces_step and traits_of(synchronizer).replaces_step is None:
             self._release()
             raise _replaces_step(synchronizer)
 
@@ -176,9 +176,9 @@ class RegisteredMethod:
         registered_methods.add(self, self._params)
         if self._optimizer is None:
             _without_optimizer().add(self)
-            transport = self._strategy.transport
-            if self._strategy.keeps_state and isinstance(transport, CompressedTransport):
-                self._discarded = DiscardedGradients(self._params, transport.residuals)
+            residuals = self._strategy.communication.transport.residuals
+            if self._strategy.keeps_state and residuals is not None:
+                self._discarded = DiscardedGradients(self._params, residuals)
             return
         _states.add(self)
         for member in members_of(self._optimizer):
@@ -241,8 +241,8 @@ class RegisteredMethod:
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         """End the training step if `optimizer` is the last one of the model to step."""
         rounds = self._strategy.rounds
-        if isinstance(rounds, LocalRounds):
-            rounds.restore_settings()
+        if rounds.local:
+            rounds.after_update()
         is_counted = self._optimizer_steps.end(optimizer)
         if not is_counted:
             return
@@ -259,7 +259,7 @@ class RegisteredMethod:
         strategy = self._strategy
         self._clear_step()
         if self._owns_buffers and not strategy.rounds.local:
-            strategy.buffers.synchronize()
+            strategy.communication.buffers.synchronize()
         strategy.note_update()
         round_ended = strategy.commit_and_synchronize()
         if round_ended:
@@ -382,8 +382,8 @@ class RegisteredMethod:
             reduced=lambda: self._awaits_step and len(args) == 1,
             first=not self._optimizer_steps.stepped,
         )
-        if isinstance(strategy.rounds, LocalRounds):
-            closure = strategy.rounds.convert_settings(closure)
+        if strategy.rounds.local:
+            closure = strategy.rounds.before_update(closure)
         if closure is not given:
             kwargs["closure"] = uncompiled(closure)
 
@@ -428,7 +428,7 @@ class RegisteredMethod:
     def _compare_replicas(self) -> None:
         """After local steps, report a mismatch that the round has shown. Set the next checksum."""
         rounds = self._strategy.rounds
-        if not (rounds.local and isinstance(rounds, LocalRounds)):
+        if not rounds.local:
             return
         if self._sample is not None and rounds.checksums_differ:
             self._sample.report()
@@ -450,7 +450,7 @@ class RegisteredMethod:
         """False within a round of local steps, and once the replicas were found to differ."""
         drift = self._strategy.drift
         within_step = self._optimizer_steps.stepped and not self._strategy.model_average.active
-        return self._strategy.level and not (within_step or drift.fired or drift.in_doubt)
+        return self._strategy.in_sync and not (within_step or drift.fired or drift.in_doubt)
 
     def averaged_model(self) -> AbstractContextManager[None]:
         """Return a context for evaluation, which changes no bit of the training that follows.
@@ -623,7 +623,7 @@ class InCheckpoint(Checkpointable):
         return CheckpointTraits(
             ranks=self._ranks,
             has_state=strategy.needs_steps,
-            is_within_round=not (strategy.level or strategy.model_average.active),
+            is_within_round=not (strategy.in_sync or strategy.model_average.active),
             has_pieces=self._has_pieces,
         )
 

@@ -37,11 +37,9 @@ from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.state import DividedState
 from mpitrain.synchronizers.local_steps import outer_momentum
-from mpitrain.synchronizers.local_steps.local_base import LocalRounds
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.rounds import NamedState, Rounds
-from mpitrain.transports.bsp import BSP
-from mpitrain.transports.compressed import CompressedTransport
+from mpitrain.transports.protocol import Transport
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import state_holders
@@ -65,7 +63,7 @@ class MethodState:
     ) -> None:
         self._comm = comm
         self._names = names
-        self._carryover = carryover
+        self.carryover = carryover
         self._options = options
         self._traits = traits_of(options["synchronizer"])
         self.parts: list[tuple[str, Any]] = []  # (kind, per-parameter state)
@@ -88,7 +86,7 @@ class MethodState:
         *,
         optimizer: Any,
         rounds: Rounds,
-        transport: BSP | CompressedTransport,
+        transport: Transport,
         codecs: dict[int, compressors.Compressor],
         model_average: ModelAverage,
     ) -> None:
@@ -100,7 +98,7 @@ class MethodState:
         if self.template and _is_trained(optimizer):  # as after a dense warm-up
             LOG.info("the optimizer was trained before, and its new method starts with empty state")
             self.expect_nothing()
-        if not isinstance(rounds, LocalRounds):  # a single replica, or a shared run
+        if not rounds.has_local_steps:  # a single replica, or a shared run
             self.expected.clear()
 
     def expect_nothing(self) -> None:
@@ -224,14 +222,13 @@ class MethodState:
 
     def average(self, mean: Callable[[Tensor], None]) -> None:
         """Average the residuals with the in-place all-reduce `mean`, or clear them."""
-        if isinstance(self._transport, CompressedTransport):
-            self._transport.clear_rounding_errors()
+        self._transport.clear_rounding_errors()
         for kind, part in self.parts:
             if kind in self._cleared_kinds:
                 part.clear()
             if kind in RESIDUALS:
                 part.average(mean)
-        self._carryover.average(mean)
+        self.carryover.average(mean)
         self.gather_pieces()
         if self._is_new and any(codec.feedback for codec in self._codecs.values()):
             self.expected.add("residuals")  # `full_state_dict` may be the template of a load
@@ -239,10 +236,10 @@ class MethodState:
 
     def collect(self) -> dict[str, Any]:
         """Return what a checkpoint holds, which is equal on all ranks after `average`."""
-        loaded = self._loaded if isinstance(self._rounds, LocalRounds) else {}
+        loaded = self._loaded if self._rounds.has_local_steps else {}
         kept = {kind: dict(tensors) for kind, tensors in loaded.items()}
         current = [(kind, state.state_dict(self._names)) for kind, state in self.parts]
-        for kind, tensors in (*current, *self._carryover.state_dict(self._names).items()):
+        for kind, tensors in (*current, *self.carryover.state_dict(self._names).items()):
             kept.setdefault(kind, {}).update(tensors)
         state = {"rounds": self._rounds.state(), "kept": kept}
         if replica := self._model_average.state_dict():
@@ -257,18 +254,17 @@ class MethodState:
             saved = renamed(saved, {name: own.get(unwrapped_name(name), name) for name in others})
         self._model_average.load_state_dict(saved.get("replica", {}))
         self._rounds.load(saved.get("rounds", {}))
-        if isinstance(self._transport, CompressedTransport):
-            self._transport.clear_rounding_errors()
+        self._transport.clear_rounding_errors()
         used, unused = split_state(self._read(saved.get("kept", {})), self._names, self._uses)
         self.expect_nothing()
         registered = "gradients", CODEC, outer_momentum.KIND, *self._divided_kinds  # from the start
         self._loaded = {kind: tensors for kind, tensors in used.items() if kind not in registered}
         for kind, state in self.parts:
             state.load_state_dict(self._names, used.get(kind, {}))
-        self._carryover.replace()
+        self.carryover.replace()
         if not self._traits.sends_gradients and self._options["schedule"] not in DEFERRED:
             for kind in CARRIED:
-                self._carryover.add(kind, unused.pop((kind, ""), {}))
+                self.carryover.add(kind, unused.pop((kind, ""), {}))
         return describe_unused(unused)
 
     def _read(self, kept: dict[str, dict[str, Any]]) -> State:
@@ -316,7 +312,7 @@ class MethodState:
 
     def _replicas_differ(self) -> bool:
         holders = state_holders(self._optimizer) if self._rounds.local else ()
-        return any(any(each.state.values()) for each in holders) or not self._rounds.level
+        return any(any(each.state.values()) for each in holders) or not self._rounds.in_sync
 
     def pack(self, state: dict[str, Any], **more: Any) -> dict[str, Any]:
         """Return the result of `state_dict` in the form that `dcp_state` describes."""
@@ -418,9 +414,9 @@ class MethodState:
         """Say whether the method keeps state of this kind, at this point of the training."""
         traits = self._traits
         if kind == "gradients":
-            is_compressed = isinstance(self._transport, CompressedTransport)
+            is_compressed = self._transport.residuals is not None
             return is_compressed and (traits.sends_gradients or not self._rounds.local)
-        sends_deltas = isinstance(self._rounds, LocalRounds) and not traits.sends_gradients
+        sends_deltas = self._rounds.has_local_steps and not traits.sends_gradients
         return sends_deltas and kind in traits.state_kinds
 
 

@@ -10,7 +10,7 @@ Weights are replaced only in training mode, because `eval()` may merge or cache 
 
 import inspect
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -26,8 +26,7 @@ from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.synchronizers.local_steps.exit_check import ExitCheck
-from mpitrain.synchronizers.local_steps.local_base import LocalRounds
-from mpitrain.synchronizers.rounds import JobRounds, Rounds
+from mpitrain.synchronizers.rounds import EveryStep, Rounds
 from mpitrain.utils.digests import are_close, sketch, sketch_digest
 from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import extent_of, memory_of
@@ -48,7 +47,6 @@ class ModelAverage:
     def __init__(
         self,
         comm: Comm,
-        rounds: Rounds,
         model: Module,
         trained: Named,
         others: Named,
@@ -63,7 +61,7 @@ class ModelAverage:
         self._meter = meter or Meter(comm.size)
         self._unmetered_comm = comm
         self._comm = metered(comm, self._meter)
-        self._rounds = rounds
+        self.rounds: Rounds = EveryStep()  # until a synchronizer, which may use this, has started
         self._buffers = buffers
         self._model = model
         self._trained = trained
@@ -86,12 +84,12 @@ class ModelAverage:
 
     @property
     def _is_replica(self) -> bool:
-        return self._rounds.local or isinstance(self._rounds, JobRounds)
+        return self.rounds.local or self.rounds.between_jobs
 
     def before_step(self) -> None:
         if self.active:
             raise UsageError("optimizer.step() inside averaged_model(): end that block first")
-        if self._initial is None and self._rounds.local:
+        if self._initial is None and self.rounds.local:
             others = self._params.keys() - self._trained.keys()
             self._initial = {name: sketch_digest(self._params[name]) for name in others}
 
@@ -105,7 +103,7 @@ class ModelAverage:
             yield
             return
         self._restore_generators = _snapshot_generators()
-        averages = self._is_replica and not self._rounds.uneven
+        averages = self._is_replica and not self.rounds.uneven
         with ExitStack() as at_exit:
             at_exit.callback(self._put_replica)
             if averages:
@@ -124,7 +122,7 @@ class ModelAverage:
     def _on_any_rank(self, is_written: bool) -> bool:
         """Say whether any rank that ends its round with this one has written. Collective."""
         count = torch.tensor([float(any(self._comm.all_gather_object(is_written)))], device="cpu")
-        if self._rounds.cheap_saves:  # the shards measure the noise together when a round ends
+        if self.rounds.cheap_saves:  # the shards measure the noise together when a round ends
             self._sum_over_shards(count)
         return bool(count)
 
@@ -137,16 +135,16 @@ class ModelAverage:
         """End the round, and average the weights that the method has left apart. Collective."""
         self._exit_check.clear()
         with self.on_replica():
-            self._rounds.finish()
-            if self._rounds.local and self._rounds.level:
+            self.rounds.finish()
+            if self.rounds.local and self.rounds.in_sync:
                 self._average(self._to_average({}), self._comm)
 
-    def average(self, stand_ins: Named) -> int:
+    def average(self, stand_ins: Sequence[Tensor]) -> int:
         """Average the weights that differ; return their bytes for the caller to count. Collective.
 
-        `stand_ins`, such as master weights, are averaged in place of their parameters.
+        `stand_ins`, such as master weights, are averaged in place of the trained parameters.
         """
-        tensors = self._to_average(stand_ins)
+        tensors = self._to_average(dict(zip(self._trained, stand_ins, strict=True)))
         if not self._has_mean_of(tensors):
             return self._average(self._average_cheaply(tensors), self._unmetered_comm)
         _write(tensors, self._replica)  # within `on_replica`, that holds the mean
@@ -157,7 +155,7 @@ class ModelAverage:
 
     def _average_cheaply(self, tensors: Named) -> Named:
         """Let the method average what it can without the exact mean; return the rest."""
-        if (saves := self._rounds.cheap_saves) is None:
+        if (saves := self.rounds.cheap_saves) is None:
             return tensors
         names = list(self._trained)
         indices = saves.average_weights({i for i, name in enumerate(names) if name in tensors})
@@ -229,10 +227,10 @@ class ModelAverage:
         apart = self._apart()
         trainable = {name: param for name, param in self._trained.items() if param.requires_grad}
         mergeable = self._mergeable_ids()
-        if isinstance(self._rounds, JobRounds):
+        if self.rounds.between_jobs:
             tensors = _dense_tensors(self._model)
             self._replica = _copies(tensors)
-            self._rounds.put_shared_model()
+            self.rounds.put_shared_model()
         else:
             tensors = {**trainable, **apart, **self._named_buffers()}
             buffers_differ = self.buffers_differ()
@@ -263,12 +261,12 @@ class ModelAverage:
         """Note what `average` needs to take this mean for the end of the round."""
         self._inputs = {name: sketch_digest(param) for name, param in apart.items()}
         tensors = {name: param.data for name, param in apart.items()}
-        saves = self._rounds.cheap_saves
-        if saves is None or self._rounds.level and not within_step:  # no round is left to end
+        saves = self.rounds.cheap_saves
+        if saves is None or self.rounds.in_sync and not within_step:  # no round is left to end
             self._average_exactly(tensors)
             return
         with torch.inference_mode(False):
-            self._rounds.begin()  # a state from within a round may just have been loaded
+            self.rounds.begin()  # a state from within a round may just have been loaded
         with saves.evaluating() as params:
             stand_ins = dict(zip(self._trained, params, strict=True))
             tensors = {name: stand_ins.get(name, tensor) for name, tensor in tensors.items()}
@@ -283,9 +281,9 @@ class ModelAverage:
 
     def _is_round_over(self) -> bool:
         """Say whether a synchronization would leave the weights as they are."""
-        rounds = self._rounds
+        rounds = self.rounds
         # A method that replaces the step may have equal replicas and updates in flight.
-        return isinstance(rounds, LocalRounds) and rounds.level and not rounds.replaces_step
+        return rounds.in_sync and not rounds.replaces_step
 
     def _put_replica(self) -> None:
         with self._training_mode():

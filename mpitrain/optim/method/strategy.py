@@ -8,65 +8,51 @@ In each step they call, in this order:
     commit_and_synchronize    makes the residuals final, and ends the round if that is due
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Any
-from weakref import WeakKeyDictionary, WeakMethod
 
 import torch
 
 from mpitrain import compressors
 from mpitrain.comm import threaded
-from mpitrain.comm.metered import MeteredComm, metered, metered_channel, reduces_by_node
-from mpitrain.compressors import Compressor, ResidualBuffer
+from mpitrain.comm.metered import metered_channel, reduces_by_node
+from mpitrain.compressors import Compressor
 from mpitrain.compressors.cast import Auto
-from mpitrain.compressors.hierarchical import (
-    Hierarchy,
-    cross_comm,
-    node_split,
-    open_hierarchy,
-    shard_count,
-)
-from mpitrain.compressors.pipeline import Pipeline
-from mpitrain.compressors.protocol import RankContext
-from mpitrain.compressors.selection import dominant_compressor, max_phases
+from mpitrain.compressors.selection import dominant_compressor
 from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients import left_behind
-from mpitrain.gradients.buffers import Buffers
 from mpitrain.optim.consistency import DriftCheck
-from mpitrain.optim.method.channels import Channels
+from mpitrain.optim.method.communication import Communication, may_split_by_node
 from mpitrain.optim.method.compression_tuner import CompressionTuner
-from mpitrain.optim.method.method_state import CODEC, MethodState, renamed
+from mpitrain.optim.method.method_state import MethodState, renamed
 from mpitrain.optim.method.model_average import ModelAverage, Named
 from mpitrain.optim.method.residual_carryover import ResidualCarryover
 from mpitrain.optim.method.save_checks import SaveChecks
+from mpitrain.optim.method.tools import MethodTools
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.step_checks import Faults, IdleOptimizerCheck
-from mpitrain.runtime.exit_hooks import on_shutdown
-from mpitrain.synchronizers.compat import CustomRounds, make_rounds
-from mpitrain.synchronizers.divided.division import NodeDivision, can_divide
-from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state, state_digest
+from mpitrain.synchronizers.inner.grad_scaler import LossScale
+from mpitrain.synchronizers.inner.optimizer_state import (
+    UserOptions,
+    average_optimizer_state,
+    state_digest,
+)
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.exit_check import ExitCheck
-from mpitrain.synchronizers.local_steps.local_base import LocalRounds, UnsyncedWarning
+from mpitrain.synchronizers.local_steps.local_base import UnsyncedWarning
 from mpitrain.synchronizers.local_steps.replica import check_averageable
-from mpitrain.synchronizers.protocol import resolve_between, traits_of
-from mpitrain.synchronizers.rounds import EveryStep, JobGroup, NodeGroups, Rounds, Tools
-from mpitrain.transports.bsp import BSP
-from mpitrain.transports.compressed import CompressedTransport
+from mpitrain.synchronizers.protocol import create_rounds, resolve_between, traits_of
+from mpitrain.synchronizers.rounds import EveryStep, JobGroup, ReplicaShards, Rounds
 from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.dtensors import sharding_ids
 from mpitrain.utils.flatten import FUSED_BYTES
-from mpitrain.utils.gpu_streams import SharedStreams, is_capturing
+from mpitrain.utils.gpu_streams import is_capturing
 from mpitrain.utils.optimizer_list import check_not_zero
-from mpitrain.utils.protocols import Channel, Comm
-from mpitrain.utils.torch_compat import never_compile
-
-_node_comms: WeakKeyDictionary[Comm, Comm] = WeakKeyDictionary()
+from mpitrain.utils.protocols import Comm
 
 
 class Strategy:
@@ -81,10 +67,8 @@ class Strategy:
         sum_over_shards: Under FSDP2, adds up a CPU tensor over the ranks of this replica.
 
     Attributes:
-        transport: Reduces the gradient buckets, dense or compressed.
-        gradient_comm: The ranks that average their gradients: all, or this node's.
+        communication: The channels, codecs and transports.
         rounds: The synchronizer at work. It decides after each step whether the ranks synchronize.
-        codecs: The compressor of each parameter, by index. Dense ones have no entry.
         state: What a checkpoint holds of compressor and synchronizer.
         stateful: Whether there is a compressor or a synchronizer at all.
     """
@@ -114,72 +98,51 @@ class Strategy:
         self._names = names
         self._options = _resolve_replicas(options, comm, is_sharded=bool(dtensors))
         self._sync = sync
-        self._set_hooks = set_hooks
         self._cleanup = cleanup
-        self._sum_over_shards = sum_over_shards
         self._meter = meter or Meter(comm.size, comm.nodes, comm.rank)
         self._dtensors = [dtensors[name] for name in names] if dtensors else []
         self._whole_params = self._dtensors or params
         self.shardings = [shardings[name] for name in names] if dtensors else []
         self._traits = traits_of(self._options["synchronizer"])
         self.stateful = bool(self._options["compressor"] or self._options["synchronizer"])
-        self.on_device = any(param.device.type != "cpu" for param in params)
-        self.between_nodes = self._traits.between == "nodes"
+        self._nbytes = sum(param.nbytes for param in params if param.requires_grad)
+        self._loss_scale = LossScale(sync)
+        self.user_options = UserOptions(optimizer)
 
-        self._set_up_dense_training(model)
-        self._create_empty_state()
-        if self.stateful:
-            self._add_compressor_and_synchronizer(model)
+        # Not a method, through which `cleanup` would keep this object and the model alive.
+        def scale() -> float:
+            return 1.0 if sync.scaler is None else sync.scaler.get_scale()
+
+        self.communication = Communication(
+            comm=comm,
+            model=model,
+            params=params,
+            is_sharded=bool(dtensors),
+            options=self._options,
+            codecs=self._assign_codecs(),
+            meter=self._meter,
+            loss_scale=scale,
+            cleanup=cleanup,
+        )
+        self._create_empty_state(scale)
+        self._add_model_average(model, others, shardings, sum_over_shards)
+        self.rounds: Rounds = EveryStep()
+        if self._options["synchronizer"] is not None:
+            self._start_synchronizer(
+                model, ReplicaShards(self.shardings, sum_over_shards), set_hooks
+            )
         self._configure_compression()
-        self._add_model_average(model, others, shardings)
+        self._attach_state()
         self._add_checks(others)
 
     # -- construction ----------------------------------------------------------------------------
 
-    def _set_up_dense_training(self, model: torch.nn.Module) -> None:
-        """Average dense gradients in every step. A compressor or synchronizer replaces parts."""
-        comm = self._comm
-        algorithm = self._options["algorithm"]
-        # An NCCL collective starts only when all ranks have called it.
-        mpi_only = algorithm != "auto" or not self._traits.waits_for_all_ranks
-        self._channels = Channels(comm, self._cleanup, on_device=self.on_device, mpi_only=mpi_only)
-        self.over_nccl = self._channels.over_nccl
-        self.gradient_comm = _node_comm(comm) if self.between_nodes else comm
-        self.channel: Channel = self._channels.open_unowned("buckets", self.gradient_comm)
-        flags = self._channels.open("flags", self.gradient_comm) if self.on_device else None
-        probes = MeteredComm(self.gradient_comm, self._meter)
-        self._dense = BSP(self.channel, algorithm, flags, probes)  # over all ranks, in the end
-        self.flags_channel = self._dense.flags  # for host tensors, which must not wait for a device
-        self.transport: BSP | CompressedTransport = self._dense
-        self.metered_comm = metered(comm, self._meter)  # for all that is sent beside the rounds
-        self.buffers = self._create_buffers(model, self.channel, self.gradient_comm)
-        self._model_buffers = self.buffers  # over all ranks, in the end
-        self.rounds: Rounds = EveryStep()
-        self.codecs: dict[int, Compressor] = {}
-        self._nbytes = sum(param.nbytes for param in self._params if param.requires_grad)
-
-    def _create_buffers(self, model: torch.nn.Module, channel: Channel, comm: Comm) -> Buffers:
-        return Buffers(model, self._options["buffers"], metered_channel(channel, comm, self._meter))
-
-    def _create_empty_state(self) -> None:
-        sync = self._sync
-        # Not a method, through which `cleanup` would keep this object and the model alive.
-        self._loss_scale = lambda: 1.0 if sync.scaler is None else sync.scaler.get_scale()
-        self.carryover = ResidualCarryover(self._params, self._loss_scale)
+    def _create_empty_state(self, scale: Callable[[], float]) -> None:
+        self.carryover = ResidualCarryover(self._params, scale)
         self._cleanup.callback(self.carryover.remove_hooks)
         self.state = MethodState(self._comm, self._names, self._options, self.carryover)
-
-    def _add_compressor_and_synchronizer(self, model: torch.nn.Module) -> None:
-        if self.between_nodes:  # backward stays within the node, so the rounds need their own
-            self._dense = BSP(self._channels.open("moves"), self._options["algorithm"])
-            self._model_buffers = self._create_buffers(model, self._dense.lane, self._comm)
-        self.codecs = self._assign_codecs()
-        self._open_pipeline()
-        if self._comm.size > 1 and not self.between_nodes:
-            self._compress_gradients()
-        if self._options["synchronizer"] is not None:
-            self._start_synchronizer(model)
-        self.state.set_template(self._whole_params, compressor_of(self._options))
+        if (residuals := self.communication.transport.residuals) is not None:
+            self.state.register("gradients", residuals)
 
     def _assign_codecs(self) -> dict[int, Compressor]:
         """A single rank compresses nothing, and a `SharedRun` only what goes to other jobs."""
@@ -196,142 +159,87 @@ class Strategy:
         between = self._traits.between
         return between if isinstance(between, JobGroup) else None
 
-    def _open_pipeline(self) -> None:
-        """Open a channel for each phase of the compressed exchanges."""
-        comm = self._comm
-        single_queue = self._channels.single_queue
-        background = self._exchanges_in_background()
-        if background and single_queue:  # the thread needs an order of its own
-            comm = comm.split(0)
-        codecs = list(self.codecs.values())
-        splittable = [codec for codec in codecs if node_split(codec)]
-        self._hierarchy: Hierarchy | None = None
-        if splittable and _compresses_between_nodes(comm, self._options):
-            node_comm = _node_comm(comm)
-            self._hierarchy = open_hierarchy(comm, node_comm, splittable, self._channels.open)
-            codecs = [codec for codec in codecs if not node_split(codec)]
-        if self._traits.codec:  # the synchronizer has its own
-            codecs = [self._traits.codec]
-        phases = range(max_phases(codecs, comm.size))
-        channels = [self._channels.open(f"messages {phase + 1}", comm) for phase in phases]
-        lockstep = self._options["synchronizer"] is not None
-        self._pipeline = Pipeline(channels, self._meter, lockstep, single_queue, background)
-        if background:
-            self._channels.before_release.callback(self._pipeline.wait_for_thread)
-            on_shutdown(WeakMethod(self._pipeline.wait_for_thread))
-
-    def _exchanges_in_background(self) -> bool:
-        """Say whether a thread is to encode and exchange, while the program takes further steps."""
-        if not self.codecs or not self._traits.background_exchange:
-            return False
-        if self.over_nccl:  # it enqueues all phases at once
-            return False
-        return getattr(self._comm, "thread_safe", False) and _are_thread_safe(self.codecs.values())
-
-    def _compress_gradients(self) -> None:
-        """Send the buckets of backward through the codecs; without any, they stay dense."""
-        self.transport = self._new_transport(self._loss_scale, self._hierarchy)
-        self.state.register("gradients", self.transport.residuals)
-        has_fixed_order = self._options["synchronizer"] is not None or self._channels.single_queue
-        can_poll = not (has_fixed_order or self.transport.side_stream)
-        if can_poll and self._hierarchy is not None:
-            self._poll_in_backward()
-
-    def _poll_in_backward(self) -> None:
-        """Advance the exchanges at every gradient, not only when a bucket is full.
-
-        The link would otherwise idle from a bucket's reduction within the node to the next bucket.
-        """
-        if len({param.device for param in self._params}) > 1:  # hooks would run in several threads
-            return
-        pipeline = self._pipeline
-        streams = SharedStreams()
-
-        @never_compile
-        def advance(param: Any) -> None:
-            streams.add(param.device)
-            with streams:  # an exchange may have begun on another one
-                pipeline.advance()
-
-        for param in (param for param in self._params if param.requires_grad):
-            handle = param.register_post_accumulate_grad_hook(advance)
-            self._cleanup.callback(handle.remove)
-
-    def _start_synchronizer(self, model: torch.nn.Module) -> None:
-        tools = Tools(
-            comm=self._comm,
+    def _start_synchronizer(
+        self, model: torch.nn.Module, shards: ReplicaShards, set_hooks: Callable[[bool], None]
+    ) -> None:
+        tools = MethodTools(
             optimizer=self._optimizer,
-            params=list(self._params),  # `on_master_weights` replaces its items
-            codes=self.codecs,
-            buffers=self._model_buffers,
-            meter=self._meter,
-            feed=self._reduce_gradients,
-            carry=self._lend_transport,
-            keep=self.state.register,
-            lane=self._channels.open,
-            companions=self._sync,
-            average_model=self._average_model,
-            shardings=self.shardings,
-            divide_state=partial(self._divide_state, model),
-            sum_over_shards=self._sum_over_shards,
-            node_groups=partial(_node_groups, self._comm, self._options),
+            params=self._params,
+            shards=shards,
+            scheduler_sync=self._sync,
+            loss_scale=self._loss_scale,
+            traits=self._traits,
+            communication=self.communication,
+            state=self.state,
+            model_average=self.model_average,
+            set_hooks=set_hooks,
+            cleanup=self._cleanup,
         )
         if self._job_group:
-            self.rounds = self._job_group._attach(tools, model, self._options)
+            self.rounds = self._job_group.attach(tools, model, self._options)
         else:
-            self.rounds = make_rounds(self._options["synchronizer"], tools)
-            self._check_local_steps()
-
-    def _check_local_steps(self) -> None:
-        """Only the rounds tell whether there are any: `LocalSGD` on one rank takes none."""
-        takes_local_steps = self.rounds.local or isinstance(self.rounds, LocalRounds)
-        if takes_local_steps and not self._traits.sends_gradients:
+            self.rounds = create_rounds(self._options["synchronizer"], tools)
+        self.model_average.rounds = self.rounds
+        # Only the rounds tell whether there are local steps: `LocalSGD` on one rank takes none.
+        if self.rounds.has_local_steps and not self._traits.sends_gradients:
             check_not_zero(self._optimizer, self._replica_size)
             check_averageable(self._whole_params)
 
     @property
     def _replica_size(self) -> int:
         """The number of ranks that have the same model also during local steps."""
-        return self.gradient_comm.size if self.between_nodes else 1
+        return self.communication.gradient_comm.size if self.communication.between_nodes else 1
 
     def _configure_compression(self) -> None:
         """Tell the other parts what the codecs need."""
-        has_feedback = any(codec.feedback for codec in self.codecs.values())
-        traits = [compressors.traits_of(codec) for codec in self.codecs.values()]
+        codecs = self.communication.codecs
+        has_feedback = any(codec.feedback for codec in codecs.values())
+        traits = [compressors.traits_of(codec) for codec in codecs.values()]
         self.needs_scale = has_feedback or any(each.needs_loss_scale for each in traits)
         self.keeps_state = has_feedback or any(each.state_names for each in traits)
         self._sync.may_scale |= self.needs_scale
         self._tuner: CompressionTuner | None = None
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
-        if self.codecs and not self.between_nodes:
-            self.layout = {"codes": self.codecs, "apart": True, "part": inf}
-            codec = dominant_compressor(self.codecs, self._params)
+        if codecs and not self.communication.between_nodes:
+            self.layout = {"codes": codecs, "apart": True, "part": inf}
+            codec = dominant_compressor(codecs, self._params)
             if isinstance(codec, Auto) and self._comm.control.timed:
-                self._tuner = CompressionTuner(codec.use, self._all_reduce_max, self.over_nccl)
+                self._tuner = CompressionTuner(
+                    codec.use, self._all_reduce_max, self.communication.over_nccl
+                )
 
     def _all_reduce_max(self, values: torch.Tensor) -> None:
-        self.channel.all_reduce(values, op="max", what="costs").wait()
+        self.communication.channel.all_reduce(values, op="max", what="costs").wait()
 
-    def _add_model_average(self, model: torch.nn.Module, others: Named, shardings: Any) -> None:
+    def _add_model_average(
+        self,
+        model: torch.nn.Module,
+        others: Named,
+        shardings: Any,
+        sum_over_shards: Callable[[torch.Tensor], object],
+    ) -> None:
         trained = dict(zip(self._names, self._params, strict=True))
         self.exit_check = ExitCheck(model)
         self.model_average = ModelAverage(
             self._comm,
-            self.rounds,
             model,
             trained,
             others,
-            self._model_buffers,
+            self.communication.model_buffers,
             shardings,
             exit_check=self.exit_check,
             meter=self._meter,
-            sum_over_shards=self._sum_over_shards,
+            sum_over_shards=sum_over_shards,
         )
+
+    def _attach_state(self) -> None:
+        if self.stateful:
+            self.state.set_template(self._whole_params, compressor_of(self._options))
         self.state.attach(
             optimizer=self._optimizer,
             rounds=self.rounds,
-            transport=self.transport,
-            codecs=self.codecs,
+            transport=self.communication.transport,
+            codecs=self.communication.codecs,
             model_average=self.model_average,
         )
 
@@ -359,87 +267,11 @@ class Strategy:
         is_process = not isinstance(self._comm, threaded.Comm)
         if self.checks.warns and is_process and self._comm.size > self._replica_size:
             self.exit_check.enable(owner)
-        if isinstance(self.rounds, LocalRounds):
-            self._cleanup.callback(self.rounds.extended_timeout.close)
-            if self._comm.rank == 0 and self._comm.size > 1:
-                handle = left_behind.before(model, UnsyncedWarning(self, owner).evaluated)
-                self._cleanup.callback(handle.remove)
-
-    # -- the `Tools` of a synchronizer -----------------------------------------------------------
-
-    def _average_model(self, params: Sequence[torch.Tensor]) -> int:
-        return self.model_average.average(dict(zip(self._names, params, strict=True)))
-
-    def _new_transport(
-        self,
-        scale: Callable[[], float],
-        hierarchy: Hierarchy | None,
-        residuals: ResidualBuffer | None = None,
-    ) -> CompressedTransport:
-        comm = self._comm
-        fixed_order = getattr(comm, "reproducible", False)
-        context = RankContext(comm.rank, comm.size, reproducible=fixed_order)
-        codec = dominant_compressor(self.codecs, self._params)
-        transport = CompressedTransport(
-            self._dense, self._pipeline, context, codec, self._meter, scale, hierarchy, residuals
-        )
-        transport.residuals.in_place = bool(self._dtensors)  # a sharded model is short of memory
-        if self.over_nccl:  # a process group runs the exchange in the caller's thread
-            codecs = filter(None, (*self.codecs.values(), self._traits.codec))
-            transport.side_stream = self._channels.single_queue or _are_thread_safe(codecs)
-        return transport
-
-    def _divide_state(self, model: torch.nn.Module) -> NodeDivision | None:
-        """Return the means for a node's ranks to divide the state of the rounds. Collective."""
-        comm = self._comm
-        params = self._params
-        exchanges_shards = self.between_nodes and _compresses_between_nodes(comm, self._options)
-        if not (exchanges_shards and can_divide(model, params, self.codecs.values())):
-            return None
-        node_comm = _node_comm(comm)
-        hierarchy = self._hierarchy or open_hierarchy(comm, node_comm, [], self._channels.open)
-        hierarchy = replace(hierarchy, divided=True)
-        self.state.division = NodeDivision(
-            comm=comm,
-            node_comm=node_comm,
-            peers=cross_comm(comm),
-            hierarchy=hierarchy,
-            params=params,
-            codecs=self.codecs,
-            meter=self._meter,
-            new_transport=partial(self._new_transport, lambda: 1.0, hierarchy),
-        )
-        return self.state.division
-
-    def _lend_transport(self, residuals: ResidualBuffer | None = None) -> CompressedTransport:
-        """Return a transport for the synchronizer's parameter deltas or delayed gradients."""
-        hierarchy = self._hierarchy and replace(self._hierarchy, blocking=True)
-        transport = self._new_transport(lambda: 1.0, hierarchy, residuals)
-        if self._traits.codec is not None:
-            self.state.register(CODEC, transport.residuals)
-        elif not self._traits.sends_gradients:
-            self.state.register("moves", transport.residuals)
-        elif isinstance(self.transport, CompressedTransport):
-            transport.residuals = self.transport.residuals
-        return transport
-
-    def _reduce_gradients(self, on: bool) -> None:
-        """Start or stop reducing gradients in backward."""
-        self._set_hooks(on)
-        sends_only_deltas = not (on or self._traits.sends_gradients)
-        if sends_only_deltas and isinstance(self.transport, CompressedTransport):
-            self.carryover.add("gradients", self.transport.residuals.release())
+        if self.rounds.has_local_steps and self._comm.rank == 0 and self._comm.size > 1:
+            handle = left_behind.before(model, UnsyncedWarning(self, owner).evaluated)
+            self._cleanup.callback(handle.remove)
 
     # -- a training step -------------------------------------------------------------------------
-
-    def advance(self) -> None:
-        """Call it after launching a bucket. Collective on a torch process group.
-
-        Polling cannot start later phases there, because their order would differ between ranks.
-        All exchanges but the newest advance by one phase instead, which keeps the link busy.
-        """
-        if self.stateful and self._channels.single_queue:
-            self._pipeline.next_phase(skip_newest=True)
 
     def before_step(self, closure: Any, reduced: Callable[[], bool], first: bool = True) -> Any:
         """Prepare for the update, and return the closure to step with. Local.
@@ -461,7 +293,7 @@ class Strategy:
 
     def _watch_discards(self, closure: Any, reduced: Callable[[], bool], first: bool) -> Any:
         """Note the discarded gradients at once, and again after each call of `closure`."""
-        indices = self.codecs if first else self._discarded
+        indices = self.communication.codecs if first else self._discarded
         params = self._whole_params
 
         def note_discarded() -> None:
@@ -477,7 +309,7 @@ class Strategy:
 
     def _check_not_captured(self) -> None:
         """The replay of a CUDA graph runs no Python, so it would leave out `step`."""
-        needs_step = self.keeps_state or not isinstance(self.rounds, EveryStep)
+        needs_step = self.keeps_state or not self.rounds.capturable
         if needs_step and is_capturing():
             raise UsageError(
                 "optimizer.step() within the capture of a CUDA graph: a replay would skip the "
@@ -490,9 +322,12 @@ class Strategy:
         """Return step(closure). `amp` holds the attributes that a GradScaler sets."""
         if self.carryover.pending:
             step = partial(self.carryover.step, step)
-        if self.rounds.local and isinstance(self.rounds, LocalRounds | CustomRounds):
-            return self.rounds.update(step, closure, amp)
-        return step(closure)
+        if not self.rounds.local:
+            return step(closure)
+        self.rounds.begin()
+        unscale = partial(self._loss_scale.unscale, self._params, amp)
+        with self.user_options.around_step():
+            return self.rounds.update(step, closure, unscale)
 
     def note_update(self) -> None:
         """Do the work of `update` for an optimizer that has stepped already."""
@@ -516,17 +351,17 @@ class Strategy:
         """The step was not skipped, so what it did to the method's state counts."""
         if self.rounds.local:  # the synchronizer has taken what a checkpoint held for it
             self.state.release_loaded(self._params)
-        elif isinstance(self.transport, CompressedTransport):
-            self.transport.residuals.commit(self._discarded)
+        elif (residuals := self.communication.transport.residuals) is not None:
+            residuals.commit(self._discarded)
 
     def _watch_replicas(self, round_ended: bool) -> None:
         """Tell the checks whether local steps have left the replicas different or equal."""
         rounds = self.rounds
-        self.exit_check.set_due(rounds.local and not rounds.level)
+        self.exit_check.set_due(rounds.local and not rounds.in_sync)
         ended_local_steps = round_ended and rounds.local
-        if ended_local_steps and rounds.level and not rounds.uneven:
+        if ended_local_steps and rounds.in_sync and not rounds.uneven:
             self.drift.sample(self._optimizer, others=True)
-        if ended_local_steps and isinstance(rounds, LocalRounds) and rounds.optimizer_is_divided:
+        if ended_local_steps and rounds.optimizer_is_divided:
             rounds.optimizer_is_divided = False
             self.faults.note(
                 "divided_optimizer",
@@ -538,19 +373,20 @@ class Strategy:
     def zero_grad(self) -> None:
         """Discard the residuals of the backward passes after the last step."""
         self.carryover.added.clear()
-        if isinstance(self.transport, CompressedTransport) and not self.rounds.local:
-            self.transport.residuals.discard()
+        residuals = self.communication.transport.residuals
+        if residuals is not None and not self.rounds.local:
+            residuals.discard()
 
     def pop_steps(self, default: int = 0) -> int:
         """Return the steps applied in the background after the last call, or else `default`."""
-        return self.rounds.clerk.pop_steps() if self.rounds.clerk else default
+        return self.rounds.pop_steps() if self.rounds.asynchronous else default
 
     # -- status ----------------------------------------------------------------------------------
 
     @property
-    def level(self) -> bool:
+    def in_sync(self) -> bool:
         """Whether all ranks have the same model, if only temporarily."""
-        return self.rounds.level or self.model_average.active
+        return self.rounds.in_sync or self.model_average.active
 
     @property
     def nbytes(self) -> tuple[int, int]:
@@ -583,7 +419,7 @@ class Strategy:
             encoding=meter.seconds,
             residual=residual,
             drift=self.rounds.drift,
-            late=getattr(self.rounds.clerk, "late", 0),
+            late=self.rounds.late,
             within_node=int(meter.within_node),
             skipped=meter.skipped,
             off_node=int(off_node),
@@ -595,7 +431,9 @@ class Strategy:
         """Return the share of a ring's bytes between nodes that our dense collectives save."""
         comm = self._comm
         algorithm = self._options["algorithm"]
-        is_chosen = algorithm == "auto" and reduces_by_node(comm, self._nbytes, self.on_device)
+        is_chosen = algorithm == "auto" and reduces_by_node(
+            comm, self._nbytes, self.communication.on_device
+        )
         if comm.size == 1 or not (is_chosen or algorithm == "hierarchical"):
             return 0.0
         return 1 - (1 - 1 / comm.node_count) / (1 - 1 / comm.size)
@@ -605,8 +443,7 @@ class Strategy:
     def drain(self) -> None:
         """End the round and wait for all messages. Collective."""
         self.model_average.synchronize()
-        if self.stateful:
-            self._pipeline.wait_all()
+        self.communication.wait_all()
 
     def average(self, residuals: bool = True) -> None:
         """Drain, then average per-rank optimizer state, and `residuals`. Collective.
@@ -622,12 +459,12 @@ class Strategy:
         if averages_optimizer and self.rounds.cheap_saves:
             self.rounds.cheap_saves.equalize_optimizer_state()
         elif averages_optimizer:
-            average_optimizer_state(self._optimizer, self.metered_comm)
+            average_optimizer_state(self._optimizer, self.communication.metered_comm)
 
     def _average_residuals(self, flat: torch.Tensor) -> None:
         if self.state.is_still_averaged(lambda: sketch_digest(flat)):
             return
-        channel = metered_channel(self._dense.lane, self._comm, self._meter)
+        channel = metered_channel(self.communication.dense.lane, self._comm, self._meter)
         # Two ranks would need scratch for half of `flat`. With more, a split would change the sums.
         count = FUSED_BYTES // flat.itemsize
         for block in flat.split(count) if self._comm.size == 2 else [flat]:
@@ -646,46 +483,14 @@ class Strategy:
         self.state.expected = old.state.expected
 
 
-def _are_thread_safe(codecs: Iterable[Compressor]) -> bool:
-    return all(compressors.traits_of(codec).thread_safe for codec in codecs)
-
-
 def _resolve_replicas(options: Options, comm: Comm, is_sharded: bool) -> Options:
     """Return `options` without between="auto". Under FSDP2, `comm` has a rank of each replica."""
-    node_count = comm.node_count if _may_split_by_node(comm) and not is_sharded else 1
+    node_count = comm.node_count if may_split_by_node(comm) and not is_sharded else 1
     synchronizer = resolve_between(options["synchronizer"], comm.size, node_count)
     return {**options, "synchronizer": synchronizer}
-
-
-def _may_split_by_node(comm: Comm) -> bool:
-    is_reproducible = getattr(comm, "reproducible", False)  # results must not depend on the nodes
-    return getattr(comm, "can_split", True) and not is_reproducible
-
-
-def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
-    """Say whether the ranks of a node should average exactly before they compress."""
-    return (
-        1 < comm.node_count < comm.size
-        and _may_split_by_node(comm)
-        and options["schedule"] not in DEFERRED  # ranks need not advance the phases after step()
-        and traits_of(options["synchronizer"]).supports_hierarchy
-    )
-
-
-def _node_groups(comm: Comm, options: Options) -> NodeGroups | None:
-    if not _compresses_between_nodes(comm, options):
-        return None
-    return NodeGroups(_node_comm(comm), cross_comm(comm), shard_count(comm))
 
 
 def compressor_of(options: Options) -> Any:
     """Return the compressor that the program gave, or else the synchronizer's own, or None."""
     default = traits_of(options.get("synchronizer")).default_compressor
     return default if options.get("compressor") is None else options["compressor"]
-
-
-def _node_comm(comm: Comm) -> Comm:
-    """Return the communicator of this node's ranks. The first call is collective."""
-    if comm.node_count > 1 and comm not in _node_comms:
-        _node_comms[comm] = comm.split(comm.node)
-    return _node_comms.get(comm, comm)

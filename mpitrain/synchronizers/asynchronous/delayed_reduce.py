@@ -15,7 +15,7 @@ from mpitrain.comm.replicas import broadcast_parameters, for_each_large
 from mpitrain.compressors import list_compressors
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Part
-from mpitrain.synchronizers.local_steps.local_base import Closure, LocalMethod
+from mpitrain.synchronizers.local_steps.local_base import LocalMethod
 from mpitrain.synchronizers.local_steps.rank_status import EXCHANGE, Summary
 from mpitrain.synchronizers.local_steps.replica import (
     PART_BYTES,
@@ -27,7 +27,7 @@ from mpitrain.synchronizers.local_steps.replica import (
     wait,
 )
 from mpitrain.synchronizers.protocol import CompressorOption
-from mpitrain.synchronizers.rounds import Tools
+from mpitrain.synchronizers.rounds import Closure, Tools
 from mpitrain.transports.compressed import CompressedTransport
 from mpitrain.utils.protocols import Channel, Work
 from mpitrain.utils.torch_compat import gradient_dtype

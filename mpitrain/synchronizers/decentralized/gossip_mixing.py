@@ -186,7 +186,7 @@ class GossipMixing(LocalMethod):
 
     def _new_replica(self, order: list[int]) -> Replica:
         tools = self._tools
-        return Replica(tools.params, tools.codecs, order, shardings=tools.shardings)
+        return Replica(tools.params, tools.codecs, order, shardings=tools.shards.ids)
 
     def _add_new_params(self) -> bool:
         """Extend the replica to unfrozen parameters; return whether there were any."""

@@ -7,7 +7,7 @@ makes the host wait for a GPU, so the statistics of torch's optimizers are never
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -35,7 +35,7 @@ def on_master_weights(tools: Tools, keeps_copies: bool = False) -> Iterator[None
     if not (copies := find_copies(tools)):
         yield
         return
-    params, current = list(tools.params), cast(list[Tensor], tools.params)
+    params, current = list(tools.params), tools.params
     wider = {i: copy for i, copy in copies if copy.itemsize > params[i].itemsize}
     for i, param in enumerate(params):
         # Also without a copy: another rank may have one, and the anchors must stay equal.

@@ -33,7 +33,7 @@ class NoiseEstimate:
     """A moving average of the ratio, equal on all ranks."""
 
     def __init__(self, tools: Tools, replicas: int) -> None:
-        self._comm, self._sum_over_shards = tools.comm, tools.sum_over_shards
+        self._comm, self._sum_over_shards = tools.comm, tools.shards.sum
         self.replicas = replicas
         self.is_divided = False  # each rank of a node has another part of its replica's delta
         self._signs: dict[torch.device, Tensor] = {}

@@ -33,7 +33,7 @@ def put_one_bit_mean(tools: Tools, fragment: Fragment, wanted: Collection[int]) 
         return []
     with replica.in_use():
         pairs = replica.params_and_anchors()
-        for group in by_sharding(indices, tools.shardings):
+        for group in by_sharding(indices, tools.shards.ids):
             for batch in batches(pairs[index] for index in group):
                 _average(batch, fragment)
         replica.share_params(other=True)

@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from typing import cast
 
 import torch
 from torch import Tensor
@@ -25,7 +24,7 @@ class LeanSaves:
 
     @contextmanager
     def evaluating(self) -> Iterator[Sequence[Tensor]]:
-        params = cast(list[Tensor], self._tools.params)
+        params = self._tools.params
         originals = list(params)
         # Autograd must not see the writes: a backward may follow the evaluation.
         params[:] = [param.data.requires_grad_(param.requires_grad) for param in originals]

@@ -41,7 +41,7 @@ class SharedMoments:
         indices = [i for i in sorted(states) if _is_trained_matrix(params[i])]
         moments = {i: _second_moments(states[i], params[i]) for i in indices}
         means = {i: _means(moments[i], params[i]) for i in indices}
-        for group in by_sharding(indices, self._tools.shardings):
+        for group in by_sharding(indices, self._tools.shards.ids):
             self._average([each for index in group for each in means[index]], for_save)
         for index, values in moments.items():
             if values is not None:

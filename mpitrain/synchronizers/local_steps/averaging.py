@@ -268,7 +268,7 @@ class Averaging(LocalMethod):
         if self._fragments and not self._outer.repartitions:
             return [fragment.replica.indices for fragment in self._fragments]
         tools = self._tools
-        return partition(tools.params, self._trainable(), self._parts, tools.shardings)
+        return partition(tools.params, self._trainable(), self._parts, tools.shards.ids)
 
     def _trainable(self, known: Iterable[int] = ()) -> list[int]:
         params = self._tools.params
@@ -345,7 +345,7 @@ class Averaging(LocalMethod):
         if self._outer.finishes_with_mean:
             for fragment in self._in_flight():  # the replicas still contain these deltas
                 fragment.receive(apply=False)
-            self._tools.meter.send(self._tools.average_model(self._tools.params), 2)
+            self._tools.average_model()
         else:
             self._send_all(summary)
         self._short_rounds += self._age > 0 or self._outer.finishes_with_mean
@@ -415,7 +415,9 @@ class Averaging(LocalMethod):
         tools = self._tools
         if self._division:
             return DividedReplica(tools.params, order, self._in_place, self._division)
-        return Replica(tools.params, tools.codecs, order, self._in_place, shardings=tools.shardings)
+        return Replica(
+            tools.params, tools.codecs, order, self._in_place, shardings=tools.shards.ids
+        )
 
     def _in_flight(self) -> list[Fragment]:
         return [fragment for fragment in self._fragments if fragment.countdown]
@@ -430,7 +432,7 @@ class Averaging(LocalMethod):
         regroups = bool(new) and not self._in_flight()
         self._outer.before_exchange(regroups)
         if regroups:
-            for group in by_sharding(new, tools.shardings):
+            for group in by_sharding(new, tools.shards.ids):
                 tools.meter.send(average_tensors([tools.params[i] for i in group], tools.comm), 2)
             orders = [*(replica.indices for replica in replicas[:-1]), replicas[-1].indices + new]
             anchors = replicas[-1].gather_anchors()

@@ -17,10 +17,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mpitrain.errors import ResultWarning, UsageError
-from mpitrain.synchronizers.inner.grad_scaler import LossScale
 from mpitrain.synchronizers.inner.inner_settings import InnerSettings
 from mpitrain.synchronizers.inner.master_weights import on_master_weights
-from mpitrain.synchronizers.inner.optimizer_state import StateCoverage, UserOptions
+from mpitrain.synchronizers.inner.optimizer_state import StateCoverage
 from mpitrain.synchronizers.local_steps.rank_status import (
     END_ROUND,
     FINISH,
@@ -31,7 +30,7 @@ from mpitrain.synchronizers.local_steps.rank_status import (
     next_event,
     partly_finished,
 )
-from mpitrain.synchronizers.rounds import Rounds, Tools
+from mpitrain.synchronizers.rounds import Closure, Rounds, Step, Tools
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.user_code import warn
 
@@ -40,8 +39,6 @@ if TYPE_CHECKING:
 
 NOTICE_SECONDS = 120.0  # batch systems signal their time limit only a few minutes ahead
 LONG_ROUND = 0.1  # rounds longer than this fraction of the timeout extend it
-Closure = Callable[[], Any] | None
-Step = Callable[[Closure], Any]  # the step() of the wrapped optimizer
 logger = get_logger(__name__)
 
 
@@ -101,12 +98,15 @@ class LocalMethod(ABC):
 class LocalRounds(Rounds):
     """Averages gradients for `start` steps, then follows `method`. `loss` is as in `LocalSGD`."""
 
-    level = property(lambda self: self._method.in_sync or self._method.replicas_equal)
-    uneven = property(lambda self: self._joining or self.clerk is not None)
+    has_local_steps = True
+    owns_buffers = True
+    in_sync = property(lambda self: self._method.in_sync or self._method.replicas_equal)
+    asynchronous = property(lambda self: self.local and self._method.background is not None)
+    uneven = property(lambda self: self._joining or self.asynchronous)
     resumable = property(lambda self: self._method.resumable)
     drift = property(lambda self: self._method.drift)
-    clerk = property(lambda self: self._method.background if self.local else None)
-    replaces_step = property(lambda self: type(self._method).update is not LocalMethod.update)
+    late = property(lambda self: self._background.late if self._background else 0)
+    _background = property(lambda self: self._method.background if self.local else None)
 
     def __init__(
         self,
@@ -116,48 +116,43 @@ class LocalRounds(Rounds):
         loss: Callable[[], float] | None = None,
     ) -> None:
         self.local = start == 0
-        self.user_options = UserOptions(tools.optimizer)
+        self.replaces_step = type(method).update is not LocalMethod.update
         self.settings: InnerSettings | None = None  # replace the optimizer's own in each update
         self._tools, self._method, self._start = tools, method, start
         self._loss = loss or (lambda: 0.0)
-        self._loss_scale = LossScale(tools.scheduler_sync)
+        self._loss_scale = tools.loss_scale
         self._status = StatusExchange(
             tools.open_channel("meetings"), tools.comm.rank, tools.comm.size
         )
         self._steps = self._steps_since_event = 0
         self._step_seconds, self._event_time = 0.0, time.perf_counter()
         self._has_snapshot = self._joining = False
-        self.extended_timeout = contextlib.ExitStack()
-        self.checksum, self.checksums_differ = 0, False  # sent with the status; see `DriftCheck`
+        self._extended_timeout = tools.cleanup.enter_context(contextlib.ExitStack())
         self._coverage = StateCoverage(None if self.replaces_step else tools.optimizer)
-        self.optimizer_is_divided = False  # as `_coverage` has shown
 
     def begin(self) -> None:
         if self.local and not self._has_snapshot:
             self._call(self._method.snapshot)
             self._has_snapshot = True
 
-    def update(self, step: Step, closure: Closure, attributes: dict[str, Any]) -> Any:
-        """Run the method's update. `attributes` are the optimizer's, which a GradScaler sets."""
-        self.begin()
-        with self.user_options.around_step():
-            finite = self._loss_scale.unscale(self._tools.params, attributes)
-            if not finite:
-                return None
-            try:
-                return self._method.update(step, self.convert_settings(closure))
-            finally:
-                self.restore_settings()
+    def update(self, step: Step, closure: Closure, unscale: Callable[[], bool]) -> Any:
+        if not unscale():
+            return None
+        try:
+            return self._method.update(step, self.before_update(closure))
+        finally:
+            self.after_update()
 
-    def convert_settings(self, closure: Closure) -> Closure:
-        """Apply `settings` for one update, and return the closure to step with. Local."""
+    def before_update(self, closure: Closure) -> Closure:
         return self.settings.begin(closure) if self.settings else closure
 
-    def restore_settings(self, after_update: bool = True) -> None:
-        if after_update:
-            self._coverage.after_update()
+    def after_update(self) -> None:
+        self._coverage.after_update()
         if self.settings:
-            self.settings.restore(after_update)
+            self.settings.restore(after_update=True)
+
+    def pop_steps(self) -> int:
+        return self._background.pop_steps() if self._background else 0
 
     def step(self) -> bool:
         """Count the step, and run the events that are due; return whether a round ended."""
@@ -165,8 +160,8 @@ class LocalRounds(Rounds):
         if not self.local:
             if self._is_switch_due():
                 self._set_local(True)
-                if self.clerk is not None:
-                    self.clerk.steps = 1
+                if self._background is not None:
+                    self._background.steps = 1
             return True  # a step with averaged gradients is a round of its own
         self._steps_since_event += 1
         for event in self._method.events():
@@ -179,8 +174,8 @@ class LocalRounds(Rounds):
         return True
 
     def finish(self) -> None:
-        # Under DDP, no hook runs after a step that raised.
-        self.restore_settings(after_update=False)
+        if self.settings:  # under DDP, no hook runs after a step that raised
+            self.settings.restore(after_update=False)
         # A state from within a round may just have been loaded, or only other ranks have stepped.
         if not self._method.in_sync or self.uneven:
             self.begin()
@@ -201,7 +196,7 @@ class LocalRounds(Rounds):
 
     def _is_switch_due(self) -> bool:
         """Return whether the `start` steps with averaged gradients are over, outside a `join`."""
-        return self._steps >= self._start and not self.stays
+        return self._steps >= self._start and self.may_switch
 
     def _may_be_within_round(self) -> bool:
         """Return whether any rank may have local steps or exchanges that are not synchronized."""
@@ -212,7 +207,7 @@ class LocalRounds(Rounds):
         return self._has_snapshot and not self._method.in_sync
 
     @contextlib.contextmanager
-    def join(self, word: Callable[[], object]) -> Iterator[None]:
+    def join(self, end_round: Callable[[], object]) -> Iterator[None]:
         if not self._method.lockstep:
             raise UsageError(
                 "opt.join() does not work with Gossip(waits=False), because a rank without batches "
@@ -223,7 +218,7 @@ class LocalRounds(Rounds):
             yield
             if self.local:
                 self.begin()
-                self._shadow(word)
+                self._shadow(end_round)
         finally:
             self._joining = False
 
@@ -234,7 +229,7 @@ class LocalRounds(Rounds):
         self._steps, self._has_snapshot = state.get("steps", self._steps), False
         self._method.load_state_dict(state.get("way", {}))
         if self.local != (self._steps >= self._start):
-            self.extended_timeout.close()
+            self._extended_timeout.close()
             self._set_local(not self.local)
 
     def _set_local(self, local: bool) -> None:
@@ -253,8 +248,8 @@ class LocalRounds(Rounds):
 
     def _gather(self, event: int) -> Summary:
         """Announce `event`, and return the summary of all ranks. Collective."""
-        method, background = self._method, self.clerk
-        self.extended_timeout.close()
+        method, background = self._method, self._background
+        self._extended_timeout.close()
         if self._steps_since_event:
             self._step_seconds = (time.perf_counter() - self._event_time) / self._steps_since_event
         if background is not None:
@@ -277,7 +272,7 @@ class LocalRounds(Rounds):
     def _check_round_time(self) -> None:
         seconds, comm = self._steps_since_event * self._step_seconds, self._tools.comm
         if seconds > LONG_ROUND * comm.timeout:  # a late rank is then not a failed rank
-            self.extended_timeout.enter_context(comm.announce("a round of local steps"))
+            self._extended_timeout.enter_context(comm.announce("a round of local steps"))
         if seconds > NOTICE_SECONDS:
             logger.info("a round of local steps takes %.0f s; a stop waits for its end", seconds)
         self._steps_since_event, self._event_time = 0, time.perf_counter()
@@ -321,7 +316,7 @@ class UnsyncedWarning:
     """
 
     def __init__(self, rounds: Any, owner: str = "opt") -> None:
-        """`rounds.level` says whether all ranks have the same model."""
+        """`rounds.in_sync` says whether all ranks have the same model."""
         text = (
             "the program evaluates the model of one rank, which has taken local steps since the "
             f"last synchronization: do it on all ranks inside `with {owner}.averaged_model():`, "
@@ -333,7 +328,7 @@ class UnsyncedWarning:
 
     def evaluated(self, module: torch.nn.Module, args: object) -> None:
         rounds = None if self.rounds is None or module.training else self.rounds()
-        if rounds is not None and not rounds.level:
+        if rounds is not None and not rounds.in_sync:
             self.rounds = None
             self._warn()
 

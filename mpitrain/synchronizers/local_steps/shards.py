@@ -26,7 +26,7 @@ class Shards:
 
     def __init__(self, tools: Tools) -> None:
         self._params, self._meter, self._rank = tools.params, tools.meter, tools.comm.rank
-        self._shardings = tools.shardings
+        self._shardings = tools.shards.ids
         self._channel = tools.open_channel("shards")
         self._bounds = cache(partial(chunk_bounds, chunks=tools.comm.size))
 

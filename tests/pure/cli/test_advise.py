@@ -375,7 +375,7 @@ def test_the_speed_inside_a_node_is_stated_and_can_be_given(tmp_path, capsys):
 
 def test_every_method_is_known():
     assert {*constants.COMPRESSORS, "threshold"} == set(mt.compressors.TABLE)
-    assert {*constants.SYNCHRONIZERS, "bsp", "server", "lasg"} == set(mt.synchronizers.TABLE)
+    assert {*constants.SYNCHRONIZERS, "bsp", "lasg"} == set(mt.synchronizers.TABLE)
 
 
 def test_what_is_to_be_pasted_stands_for_the_method():

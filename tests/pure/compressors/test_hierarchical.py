@@ -235,7 +235,7 @@ def test_residuals_take_a_quarter_of_the_model_on_eight_ranks_per_node(options):
 def test_a_save_averages_small_residuals_in_one_all_reduce():
     def program(comm):
         _, opt = train(comm, 1, compressor="int4")
-        opt._coordinator.strategy.transport.residuals.average((flats := []).append)
+        opt._coordinator.strategy.communication.transport.residuals.average((flats := []).append)
         return [len(flat) for flat in flats]
 
     assert on(EVEN, program) == [[24 * 32 + 32 * 16]] * 4
@@ -389,7 +389,7 @@ def test_delayed_deltas_leave_the_node_in_the_step_that_sends_them():
             opt.zero_grad()
             loss_of(net, batch(comm.rank, step)).backward()
             opt.step()
-        channel = opt._coordinator.strategy._hierarchy.cross_channels[0]
+        channel = opt._coordinator.strategy.communication._hierarchy.cross_channels[0]
         launched = len(channel.log)
         opt.synchronize()
         return launched

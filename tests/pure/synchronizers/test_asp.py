@@ -131,11 +131,6 @@ def test_ranks_that_know_of_other_numbers_of_steps_save_together(tmp_path):
     assert len(set(run(2, program, seconds=20))) == 1
 
 
-def test_a_server_that_all_wait_for_is_bulk_synchronous():
-    plain, served = (trained(3, 5, synchronizer=word)[0][0] for word in ("bsp", "server"))
-    assert torch.equal(plain, served)
-
-
 def test_one_rank_alone_is_the_plain_optimizer():
     plain, mine = (trained(1, 5, synchronizer=word)[0][0] for word in ("bsp", "asp"))
     assert torch.equal(plain, mine)

@@ -1,24 +1,17 @@
-"""Synchronizers that users wrote against the interface of f9b6353.
+"""Synchronizers that users write."""
 
-released/synchronizers-f9b6353/ holds unchanged source files of that release, as users copied them.
-"""
-
-import runpy
-from contextlib import nullcontext
 from dataclasses import dataclass
 from math import inf
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from methods import batch, loss_of, network, saved, sgd, trained, values
+from methods import batch, loss_of, network, sgd, trained, values
 
 import mpitrain as mt
 from mpitrain.comm.threaded import run
-from mpitrain.synchronizers.rounds import EveryStep
-
-SOURCES = Path(__file__).parents[1] / "released" / "synchronizers-f9b6353"
+from mpitrain.errors import UsageError
+from mpitrain.synchronizers.rounds import Rounds
 
 
 @dataclass(frozen=True)
@@ -26,27 +19,13 @@ class Custom:
     rounds: Any
 
 
-class Counting:
-    """Has exactly the members of the released protocol, and accepts no others."""
-
-    __slots__ = ("stays", "steps")
-    local, level, uneven, drift, clerk = False, True, False, 0.0, None
-
+class Counting(Rounds):
     def __init__(self, tools):
-        self.stays, self.steps = False, []
-
-    def begin(self):
-        pass
+        self.steps = []
 
     def step(self):
-        self.steps.append(self.stays)
+        self.steps.append(self.may_switch)
         return True
-
-    def finish(self):
-        pass
-
-    def join(self, word):
-        return nullcontext()
 
     def state(self):
         return {"steps": list(self.steps)}
@@ -55,7 +34,7 @@ class Counting:
         self.steps = list(state["steps"])
 
 
-class MeanOfWeights(EveryStep):
+class MeanOfWeights(Rounds):
     local = True
 
     def __init__(self, tools):
@@ -98,7 +77,7 @@ def test_custom_rounds_train_through_state_dicts_join_and_checkpoints(rounds, tm
 
     for weights, state in run(2, program):
         torch.testing.assert_close(weights, expected)
-        assert rounds is not Counting or "[False, True, False]" in str(state)
+        assert rounds is not Counting or "[True, False, True]" in str(state)
 
 
 def test_custom_local_steps_unscale_gradients_and_skip_an_overflow():
@@ -117,39 +96,7 @@ def test_custom_local_steps_unscale_gradients_and_skip_an_overflow():
     torch.testing.assert_close(run(2, program)[0], expected)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "file, name, options",
-    [
-        ("local_sgd", "LocalSGD", {"start": 1}),
-        ("cocod", "CoCoD", {}),
-        ("easgd", "EASGD", {}),
-        ("diloco", "DiLoCo", {"fragments": 2}),
-    ],
-)
-def test_a_copy_of_a_released_synchronizer_trains_and_resumes(file, name, options):
-    copied = runpy.run_path(str(SOURCES / f"{file}.txt"))[name]
-
-    def resumed(synchronizer):
-        states = []
-
-        def save(number, net, opt):
-            if number == 4:
-                states.append(saved(net, opt))
-
-        trained(2, 5, between=save, synchronizer=synchronizer)
-        return trained(2, 4, first=5, state=states[0], synchronizer=synchronizer)[0][0]
-
-    expected = resumed(getattr(mt, name)(every=2, **options))
-    torch.testing.assert_close(resumed(copied(every=2, **options)), expected)
-
-
-def test_a_lent_transport_has_its_released_members():
-    def rounds(tools):
-        transport = tools.carry()
-        transport.turn()
-        transport.level()
-        assert transport.kept is transport.residuals
-        return EveryStep()
-
-    trained(2, 1, synchronizer=Custom(rounds))
+@pytest.mark.parametrize("rounds", [object(), type("Old", (Rounds,), {"level": False})()])
+def test_rounds_with_another_interface_are_refused(rounds):
+    with pytest.raises(UsageError, match="must return a subclass.*`in_sync`"):
+        trained(2, 1, synchronizer=Custom(lambda tools: rounds))
