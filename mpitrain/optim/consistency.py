@@ -93,7 +93,6 @@ class Hyperparameters:
     """Computes the Checksum of an optimizer's options, hashing only those that have changed."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, compare: Callable[[Any], None]) -> None:
-        self.scale: object = None  # the loss scale of the last step
         self._optimizer = optimizer
         self._checksum = Checksum(0, [], compare)
         self._indices = {id(param): index for index, param in enumerate(parameters_of(optimizer))}
@@ -121,8 +120,8 @@ class Hyperparameters:
 
     def checksum(self, scaler: Any, memory_format: str, groups: Sequence[Any] = ()) -> Checksum:
         """Return the checksum of `groups`, by default those of the optimizer."""
-        self.scale = None if scaler is None else scale_if_any(scaler)
-        objects: list[Any] = [self.scale, memory_format]
+        scale = None if scaler is None else scale_if_any(scaler)
+        objects: list[Any] = [scale, memory_format]
         for group, keys in zip(groups or self._optimizer.param_groups, self._keys, strict=True):
             objects += map(group.get, keys)
         objects.append(self._grouping)
@@ -332,23 +331,21 @@ class ConsistencyCheck:
 
     def check_scaler_known(self) -> None:
         """Raise UsageError if the last step had a loss scale, but we were given no GradScaler."""
-        if self.hyperparameters.scale is not None:
+        if self._comm.size > 1:
             self._sync.require_scaler()
 
-    def checksum(self, step: int, rounds: Any) -> Checksum | CombinedChecksum | None:
-        """Return what this rank has used for step number `step`; None if ranks may differ."""
+    def checksum(self, rounds: Any) -> Checksum | CombinedChecksum | None:
+        """Return what this rank has used for this step; None if ranks may differ."""
         if self._comm.size == 1 or rounds.uneven:
             return None
-        checksum = self._hyperparameter_checksum(step, rounds)
+        checksum = self._hyperparameter_checksum(rounds)
         sample = self._drift.take()
         if sample is None:
             return checksum
         return CombinedChecksum(checksum, sample.checksum, sample.report)
 
-    def _hyperparameter_checksum(self, step: int, rounds: Any) -> Checksum:
-        scaler = None
-        if step == 0 or self._sync.may_scale:
-            scaler = self._sync.active_scaler()
+    def _hyperparameter_checksum(self, rounds: Any) -> Checksum:
+        scaler = self._sync.scaler
         if rounds.local:  # each rank has its own loss scale, and its own estimates in the groups
             return self.hyperparameters.checksum(None, "", self._user_options.groups)
         if self._gradients.attendance.joining:  # ranks without batches do not call their scaler

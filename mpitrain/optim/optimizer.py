@@ -262,7 +262,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             buffers.update()
         # The control all-reduce carries requests to stop or to save. The next one, a round later,
         # compares this checksum.
-        checksum = parts.consistency.checksum(self.steps, rounds)
+        checksum = parts.consistency.checksum(rounds)
         self.comm.control.finish(parts.gradients.lane.lane, checksum)
         parts.same_batches.compare(parts.strategy.faults)
         self._save_requests.end_round()
@@ -757,8 +757,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         A rank that has made fewer steps, in `join` or with ASP or Backup, copies their state from
         the rank that has made most. A program that passes them to `Checkpoints.load` and loops
-        over `sampler.epochs` need not call it. A step counter or a scheduler that is not derived
-        from torch's catches up only if it is registered.
+        over `sampler.epochs` need not call it. An object catches up only if it is registered.
 
         Args:
             *objects: Anything with `state_dict` and `load_state_dict`; None is ignored.

@@ -18,6 +18,7 @@ CASES = (
     "separate_processes",
     "unordered_files",
     "unreduced_gradients",
+    "unregistered_state",
     "unwritten_chunks",
 )
 _allowed: set[str] = set()

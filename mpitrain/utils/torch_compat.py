@@ -84,8 +84,6 @@ declare(SCALING, "torch.amp.GradScaler()", "_step_supports_amp_scaling")  # our 
 scale_of = getter(SCALING, "torch.amp.GradScaler()._scale")
 growth_tracker_of = getter(SCALING, "torch.amp.GradScaler()._growth_tracker")
 scaler_states = getter(SCALING, "torch.amp.GradScaler()._per_optimizer_states")
-SCALED_STEP = getattr(lookup(SCALING, "torch.amp.GradScaler._maybe_opt_step"), "__code__", None)
-SCALER_STEP = torch.amp.GradScaler.step.__code__
 
 
 @needs("comparing loss scales", "torch.amp.GradScaler()", "_scale", default=None)

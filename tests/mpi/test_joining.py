@@ -1,7 +1,6 @@
 """Uneven inputs: ranks with fewer batches follow the others, against the batches in one process."""
 
 import contextlib
-import gc
 
 import pytest
 import torch
@@ -72,6 +71,7 @@ def test_ranks_with_other_numbers_of_batches_train_as_one_process(comm, schedule
     net = Net()
     opt = DistributedOptimizer(make(net), net, comm, schedule, bucket_bytes=100)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(opt, 0.9)
+    opt.register_state(scheduler)
     with opt.join(divide=divide):
         for step in range(counts[comm.rank]):
             opt.zero_grad()
@@ -117,6 +117,7 @@ def test_a_scaler_that_skips_two_backwards_clipping_and_sync_batch_norm_are_foll
     net, twin = SyncBatchNorm.convert(build(), comm), build()
     opt, inner = DistributedOptimizer(make(net), net, comm, schedule, bucket_bytes=100), make(twin)
     scalers = [torch.amp.GradScaler("cpu", 256.0, growth_interval=2) for _ in range(2)]
+    opt.register_state(scalers[0])
     with opt.join():
         for step in range(counts[comm.rank]):
             one_step(
@@ -163,8 +164,8 @@ def test_after_an_uneven_epoch_schedulers_and_scalers_go_on_together(comm):
             for rate in self.rates:
                 rate.step()
 
-    gc.collect()  # the search of the heap finds several scalers in any order, so keep only one
     mine = Run(True)
+    mine.opt.register_state(*mine.rates, mine.scaler)
     epochs = [lengths(comm.size, order) for order in ("rising", "falling", "equal")]
     for counts in epochs:
         with mine.opt.join():

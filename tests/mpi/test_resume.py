@@ -5,23 +5,12 @@ import torch
 from torch.utils.data import DataLoader
 
 import mpitrain as mt
-from mpitrain.synchronizers.inner import scheduler_sync
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 
-@pytest.fixture
-def explicit_only(monkeypatch):
-    for name in ("_search_heap", "_calling_scaler"):
-        monkeypatch.setattr(
-            scheduler_sync, name, lambda *_: pytest.fail("the program is inspected")
-        )
-
-
 @pytest.mark.parametrize("synchronizer", ["asp", "backup"])
-def test_asynchronous_ranks_train_on_each_of_their_batches_once(
-    comm, shared_path, synchronizer, explicit_only
-):
+def test_asynchronous_ranks_train_on_each_of_their_batches_once(comm, shared_path, synchronizer):
     length, seen = 40 * comm.size, []
 
     def program(stop):
@@ -69,7 +58,7 @@ class Decay:
 
 
 @pytest.mark.parametrize("synchronizer", ["bsp", mt.LocalSGD(every=2)])
-def test_registered_objects_follow_the_leader_after_join(comm, synchronizer, explicit_only):
+def test_registered_objects_follow_the_leader_after_join(comm, synchronizer):
     model = torch.nn.Linear(2, 1)
     optimizer = mt.DistributedOptimizer(
         torch.optim.SGD(model.parameters(), 0.1), model, comm, synchronizer=synchronizer
@@ -86,21 +75,6 @@ def test_registered_objects_follow_the_leader_after_join(comm, synchronizer, exp
                 scheduler.step()
     assert scheduler.steps == 4 * comm.size
     assert len(set(comm.all_gather_object(scaler.get_scale()))) == 1
-
-
-@pytest.mark.filterwarnings("ignore:searching the program:DeprecationWarning")
-def test_a_scaler_that_is_not_registered_follows_the_leader_too(comm):
-    model = torch.nn.Linear(2, 1)
-    optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, comm)
-    scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=2)
-    optimizer.register_state()
-    with optimizer.join():
-        for _ in range(2 + 2 * comm.rank):
-            optimizer.zero_grad()
-            scaler.scale(model(torch.ones(2)).sum()).backward()
-            scaler.step(optimizer)
-            scaler.update()
-    assert scaler.get_scale() == 4 * 2**comm.size
 
 
 def test_a_second_optimizer_with_sharded_state_is_saved_whole(comm, shared_path):
@@ -120,11 +94,8 @@ def test_a_second_optimizer_with_sharded_state_is_saved_whole(comm, shared_path)
     torch.testing.assert_close(loaded.full_state_dict()["state"], saved.full_state_dict()["state"])
 
 
-def test_an_unregistered_scheduler_is_found_with_a_deprecation(comm):
+def test_only_objects_with_state_can_be_registered(comm):
     model = torch.nn.Linear(2, 1)
     optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, comm)
-    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-    with pytest.warns(DeprecationWarning, match="searching the program .*register_state"):
-        assert ("ExponentialLR", scheduler.state_dict()) in optimizer.companions.state()[1]
     with pytest.raises(mt.errors.UsageError, match=r"register_state\(0.1\): pass objects with"):
         optimizer.register_state(0.1)

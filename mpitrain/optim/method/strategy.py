@@ -197,7 +197,6 @@ class Strategy:
         traits = [compressors.traits_of(codec) for codec in codecs.values()]
         self.needs_scale = has_feedback or any(each.needs_loss_scale for each in traits)
         self.keeps_state = has_feedback or any(each.state_names for each in traits)
-        self._sync.may_scale |= self.needs_scale
         self._tuner: CompressionTuner | None = None
         self.layout: dict[str, Any] = {}  # options of the flat gradient buffer
         if codecs and not self.communication.between_nodes:

@@ -7,17 +7,16 @@ always calls step(), and sets `grad_scale` and `found_inf` on the optimizer.
 """
 
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 import torch
 
-from mpitrain.errors import MPITrainDeprecationWarning
+from mpitrain.errors import UsageError
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.utils.private_names import require
 from mpitrain.utils.torch_compat import SCALING, growth_tracker_of, scale_of, scaler_states
-from mpitrain.utils.user_code import warn
 
 # For each scaler: its per-optimizer states of this step, and the scale of this step's losses. After
 # the first optimizer has changed the scale, the gradients of the next still have the old scale.
@@ -27,7 +26,7 @@ _step_scales: weakref.WeakKeyDictionary[Any, tuple[object, float]] = weakref.Wea
 class LossScale:
     def __init__(self, schedulers: SchedulerSync) -> None:
         self._schedulers = schedulers
-        self._scaler: Callable[[], Any] = lambda: None  # a weak reference
+        self._scaler: torch.amp.GradScaler | None = None  # once it has stepped the optimizer
 
     def unscale(self, params: Iterable[torch.Tensor], attributes: dict[str, Any]) -> bool:
         """Unscale the gradients; return False on overflow. `attributes` are the optimizer's."""
@@ -35,18 +34,16 @@ class LossScale:
             require(SCALING)
         if "found_inf" not in attributes:
             return True
-        scaler = self._schedulers.active_scaler()
-        if self._schedulers.scaler is None and self._scaler() is None:
-            warn(
-                "searching the call stack for the GradScaler is deprecated: pass scaler=scaler "
-                "together with the synchronizer",
-                MPITrainDeprecationWarning,
+        self._scaler = self._schedulers.scaler
+        if self._scaler is None:
+            raise UsageError(
+                "a GradScaler steps the optimizer, and the ranks' loss scales would drift apart in "
+                "local steps: pass scaler=scaler together with the synchronizer"
             )
-        self._scaler = weakref.ref(scaler) if scaler is not None else self._scaler
         if attributes["found_inf"].item():
             return False
         if attributes["grad_scale"] is not None:
-            factor = 1 / _step_scale(self._scaler(), attributes["grad_scale"].item())
+            factor = 1 / _step_scale(self._scaler, attributes["grad_scale"].item())
             for param in params:
                 if param.grad is not None:
                     param.grad.mul_(factor)
@@ -54,7 +51,7 @@ class LossScale:
 
     def status(self) -> tuple[float, float, float]:
         """Return `scale`, `growth_tracker` and `overflow` of `RankStatus`."""
-        scaler = self._scaler()
+        scaler = self._scaler
         if scaler is None or scale_of(scaler) is None:
             return 0.0, 0.0, 0.0
         overflow = max((flag.item() for flag in _overflow_flags(scaler)), default=0.0)
@@ -62,7 +59,7 @@ class LossScale:
 
     def align(self, summary: Summary) -> None:
         """Give the scaler the state that all ranks continue with. Local."""
-        scaler = self._scaler()
+        scaler = self._scaler
         if scaler is None or scale_of(scaler) is None or not summary.scale:
             return
         if states := scaler_states(scaler):
@@ -74,8 +71,8 @@ class LossScale:
                 flag.fill_(1.0)
 
 
-def _step_scale(scaler: torch.amp.GradScaler | None, current: float) -> float:
-    if scaler is None or scaler not in _step_scales:
+def _step_scale(scaler: torch.amp.GradScaler, current: float) -> float:
+    if scaler not in _step_scales:
         return current
     states, scale = _step_scales[scaler]
     return scale if states is scaler_states(scaler) else current

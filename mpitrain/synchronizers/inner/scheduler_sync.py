@@ -1,49 +1,58 @@
 """Keeps the learning-rate schedulers and the GradScaler of an optimizer equal on all ranks.
 
 A rank that has run out of batches, or is slower than the others, calls them less often. It copies
-their state from the leading rank before it trains again. The program names them with
-`optimizer.register_state`. For released programs that do not, two deprecated fallbacks search the
-heap and the call stack. Only one GradScaler is ever copied: others may serve other optimizers.
+their state from the leading rank before it trains again. The program names them with `scaler=`,
+`optimizer.register_state` or `Checkpoints.load`.
+
+One that it has not named cannot be copied, but leaves a trace on the optimizer: a scheduler of
+torch sets `initial_lr`, and `GradScaler.step` reads `_step_supports_amp_scaling`.
 """
 
-import gc
 import pickle
-import sys
 import weakref
 from collections.abc import Callable, Iterable
-from itertools import chain
-from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch.amp import GradScaler
-from torch.optim.lr_scheduler import LRScheduler
 
-from mpitrain.errors import MPITrainDeprecationWarning, ResultWarning, UsageError
-from mpitrain.utils.torch_compat import (
-    SCALED_STEP,
-    SCALER_STEP,
-    chained_schedulers,
-    never_compile,
-    scale_if_any,
-)
+from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.utils.refusals import refuse
+from mpitrain.utils.torch_compat import never_compile
 from mpitrain.utils.user_code import warn
 
-REGISTER = "call optimizer.register_state(scheduler, scaler)"
+REGISTER = "call optimizer.register_state(scheduler, scaler) on all ranks"
+BEHIND = "this rank has made fewer steps than the leading one"
+
+
+class Stateful(Protocol):
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state: dict[str, Any], /) -> object: ...
+
+
+class LeaderState(NamedTuple):
+    """What a rank that has made fewer steps copies."""
+
+    options: list[dict[str, Any]]  # of each parameter group
+    names: list[str]  # of the registered objects' classes
+    states: list[dict[str, Any] | None]  # of those objects; None if it cannot be sent
+    lacks_scaler: bool  # whether a GradScaler that is not registered has stepped the optimizer
 
 
 class SchedulerSync:
     """The schedulers and the scaler of the torch `optimizer`. No method communicates."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, scaler: Any = None) -> None:
-        self.complete = False  # whether the program has registered them all
-        self.may_scale = False  # whether `active_scaler` is worth calling in every step
-        self._optimizer, self.scaler = optimizer, scaler  # the scaler is passed or registered
-        self._references: list[Callable[[], Any]] = []
-        self._unregistered: Callable[[], Any] = lambda: None  # a scaler that has called step()
-        self.add([scaler] if isinstance(scaler, GradScaler) else [])
+        self.complete = False  # whether the program has registered all its schedulers
+        self.scaler = scaler
+        self._optimizer = optimizer
+        self._is_scaled = False  # whether a GradScaler has stepped the optimizer
+        self._references: list[Callable[[], Stateful | None]] = []
+        if isinstance(scaler, GradScaler):
+            self.add([scaler])
 
-    def add(self, objects: Iterable[Any]) -> None:
+    def add(self, objects: Iterable[object]) -> None:
         """Register `objects`, except None and those that are registered already."""
         for item in objects:
             if item is None or any(item is other for other in self._registered()):
@@ -54,112 +63,88 @@ class SchedulerSync:
                     "and load_state_dict(), such as a scheduler or a GradScaler"
                 )
             self._references.append(_reference(item))
-            if isinstance(item, GradScaler):
-                self.scaler, self.may_scale = self.scaler or item, True
+            if self.scaler is None and isinstance(item, GradScaler):
+                self.scaler = item
+
+    @never_compile
+    def note_scaler(self) -> None:
+        """Call it when a GradScaler is about to step the optimizer, or to skip the step."""
+        self._is_scaled = True
 
     def require_scaler(self) -> None:
-        if self.scaler is None:
+        """Raise UsageError if a GradScaler steps the optimizer, and we were not given it."""
+        if self._is_scaled and self.scaler is None:
             raise UsageError(
                 "this compressor needs the loss scale for its residuals or threshold: pass the "
                 "GradScaler, DistributedOptimizer(..., scaler=scaler)"
             )
 
-    @never_compile
-    def note_scaler(self) -> None:
-        """Call it when a GradScaler is about to step the optimizer, or to skip the step."""
-        self.may_scale = True
-        self.active_scaler()
-
-    def active_scaler(self) -> GradScaler | None:
-        """Return the GradScaler of the step in progress, or None."""
-        if isinstance(self.scaler, GradScaler):
-            return self.scaler
-        scaler = _calling_scaler()
-        if scaler is not None:
-            self._unregistered, self.may_scale = weakref.ref(scaler), True
-        return scaler
-
-    def state(self) -> tuple[list[Any], list[Any], dict[str, Any]]:
+    def state(self) -> LeaderState:
         """Return the arguments of `load`."""
-        groups, objects = self._optimizer.param_groups, self._objects()
-        options = [{key: group[key] for key in group if key != "params"} for group in groups]
-        states = [(_name(item), _picklable(item.state_dict())) for item in objects]
-        return options, states, self._unregistered_state()
+        groups, objects = self._optimizer.param_groups, self._registered()
+        return LeaderState(
+            options=[{key: group[key] for key in group if key != "params"} for group in groups],
+            names=[_name(item) for item in objects],
+            states=[_picklable(item.state_dict()) for item in objects],
+            lacks_scaler=self._is_scaled and self.scaler is None,
+        )
 
-    def load(self, options: list[Any], states: list[Any], scaler_state: dict[str, Any]) -> None:
-        """Load what `state` has returned on another rank.
-
-        Args:
-            options: Those of each parameter group.
-            states: The class name and the state of each object.
-            scaler_state: That of a GradScaler that is not registered; empty if there is none.
-        """
-        objects = self._objects()
-        if [_name(item) for item in objects] == [name for name, _ in states]:
-            for item, (_, state) in zip(objects, states, strict=True):
-                if state:
-                    item.load_state_dict(state)
-        else:
-            _warn_not_loaded([name for name, _ in states])
-        if scaler_state:
-            self._load_unregistered(scaler_state)
+    def load(
+        self,
+        options: list[dict[str, Any]],
+        names: list[str],
+        states: list[dict[str, Any] | None],
+        lacks_scaler: bool,
+    ) -> None:
+        """Load the `LeaderState` of another rank."""
+        if lacks_scaler:
+            refuse("unregistered_state", f"{BEHIND}, and its loss scale may differ: {REGISTER}")
+        if self._lacks_scheduler():
+            self._check_rates(options)
+        self._load_objects(names, states)
         for group, theirs in zip(self._optimizer.param_groups, options, strict=True):
             group.update(theirs)
 
-    def _registered(self) -> list[Any]:
+    def _registered(self) -> list[Stateful]:
         return [item for reference in self._references if (item := reference()) is not None]
 
-    def _objects(self) -> list[Any]:
-        """Return the registered objects, and the other schedulers unless those are complete."""
-        registered = self._registered()
-        if self.complete:
-            return registered
-        found = _search_schedulers(self._optimizer, registered)
-        if found:
-            _warn_deprecated(_name(found[0]))
-        return registered + found
+    def _lacks_scheduler(self) -> bool:
+        """Return whether the optimizer has a scheduler of torch, and none is registered."""
+        if self.complete or any(item is not self.scaler for item in self._registered()):
+            return False
+        return any("initial_lr" in group for group in self._optimizer.param_groups)
 
-    def _unregistered_state(self) -> dict[str, Any]:
-        """Return the state of the scaler that has stepped the optimizer, or of the only one."""
-        if isinstance(self.scaler, GradScaler):
-            return {}
-        scaler = self._unregistered()
-        if scaler is not None and scaler.is_enabled():
-            _warn_deprecated("GradScaler")
-        elif not self.complete:
-            # The program may unscale and step by itself. No warning: it may be another optimizer's.
-            scaler = _only(_search_scalers())
-        return {} if scaler is None else dict(scaler.state_dict())
-
-    def _load_unregistered(self, state: dict[str, Any]) -> None:
-        scaler = self._unregistered()
-        if scaler is None:  # this rank has had no batch, so among several its own is still unused
-            scalers = _search_scalers()
-            scaler = _only(scalers) or _only([x for x in scalers if scale_if_any(x) is None])
-        if scaler is None:
-            _warn_not_loaded(["GradScaler"])
+    def _check_rates(self, options: list[dict[str, Any]]) -> None:
+        """Raise if the rates show that the scheduler is behind; equal ones prove nothing."""
+        own = [float(group["lr"]) for group in self._optimizer.param_groups]
+        leading = [float(group["lr"]) for group in options]
+        if own != leading:
+            refuse(
+                "unregistered_state",
+                f"{BEHIND}, and its scheduler has reached the rates {own} instead of {leading}: "
+                f"{REGISTER}",
+            )
         else:
-            scaler.load_state_dict(state)
+            warn(
+                f"{BEHIND}. If its scheduler steps with the batches, it is behind: {REGISTER}",
+                ResultWarning,
+            )
+
+    def _load_objects(self, names: list[str], states: list[dict[str, Any] | None]) -> None:
+        objects = self._registered()
+        if [_name(item) for item in objects] != names:
+            warn(
+                f"{BEHIND}, and cannot tell which of its objects are to take over the state of "
+                f"that rank's {names}: {REGISTER}",
+                ResultWarning,
+            )
+            return
+        for item, state in zip(objects, states, strict=True):
+            if state:
+                item.load_state_dict(state)
 
 
-def _only(scalers: list[GradScaler]) -> GradScaler | None:
-    return scalers[0] if len(scalers) == 1 else None
-
-
-def _warn_not_loaded(names: list[str]) -> None:
-    warn(
-        "this rank has made fewer steps, and cannot tell which of its objects are to take over "
-        f"the state of the leading rank's {names}: {REGISTER} on all ranks",
-        ResultWarning,
-    )
-
-
-def _warn_deprecated(name: str) -> None:
-    text = f"searching the program for the {name} is deprecated: {REGISTER}"
-    warn(text, MPITrainDeprecationWarning)
-
-
-def _reference(item: Any) -> Callable[[], Any]:
+def _reference(item: Any) -> Callable[[], Stateful | None]:
     """Return a weak reference if possible: a scheduler would keep its optimizer alive."""
     try:
         return weakref.ref(item)
@@ -167,7 +152,7 @@ def _reference(item: Any) -> Callable[[], Any]:
         return lambda: item
 
 
-def _name(item: Any) -> str:
+def _name(item: object) -> str:
     return type(item).__qualname__
 
 
@@ -178,47 +163,3 @@ def _picklable(state: dict[str, Any]) -> dict[str, Any] | None:
     except Exception:  # a class may raise anything
         return None
     return state
-
-
-# -- deprecated fallbacks; do not extend -----------------------------------------------------------
-
-
-def _search_schedulers(optimizer: torch.optim.Optimizer, registered: list[Any]) -> list[Any]:
-    """Return the unregistered schedulers of `optimizer` by class name, without their parts.
-
-    Ranks may find several of one class in different orders, so those must be registered.
-    """
-    groups = optimizer.param_groups  # shared with its wrappers
-    found = _search_heap(LRScheduler)
-    ours = [item for item in found if getattr(item.optimizer, "param_groups", None) is groups]
-    parts = chain.from_iterable(map(chained_schedulers, ours))  # their state is in their owner's
-    covered = set(map(id, chain(registered, parts)))
-    return sorted((item for item in ours if id(item) not in covered), key=_name)
-
-
-def _search_scalers() -> list[GradScaler]:
-    return list(filter(GradScaler.is_enabled, _search_heap(GradScaler)))
-
-
-def _search_heap(base: type) -> list[Any]:
-    """Return the instances of `base`, in an order that may differ between ranks.
-
-    Takes about 10 ms, and misses objects after gc.freeze(). gc.get_objects() would hold the tuples
-    that other threads are building, which then fail.
-    """
-    classes = [base]
-    for kind in classes:  # the loop appends to it
-        subclasses: list[type] = kind.__subclasses__()
-        classes += [subclass for subclass in subclasses if subclass not in classes]
-    return [item for item in gc.get_referrers(*classes) if issubclass(type(item), base)]
-
-
-def _calling_scaler() -> GradScaler | None:
-    """Return the GradScaler whose step() is on the call stack."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        if frame.f_code is SCALER_STEP or frame.f_code is SCALED_STEP:
-            scaler: GradScaler = frame.f_locals["self"]
-            return scaler
-        frame = frame.f_back
-    return None

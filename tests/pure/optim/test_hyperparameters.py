@@ -23,6 +23,7 @@ def steps(comm, change, rate=0.1, count=6, scaler=None):
     net = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.Linear(2, 1))
     groups = [{"params": layer.parameters(), "lr": rate} for layer in net]
     opt = DistributedOptimizer(torch.optim.AdamW(groups, betas=(0.9, 0.99)), net, comm)
+    opt.register_state(scaler)
     try:
         for step in range(count):
             opt.zero_grad()

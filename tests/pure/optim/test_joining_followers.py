@@ -1,7 +1,5 @@
 """Ranks that are done follow whatever the others' steps are made of; against one process."""
 
-import threading
-
 import pytest
 import torch
 
@@ -10,7 +8,6 @@ from mpitrain.comm import threaded
 from mpitrain.comm.threaded import run
 from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.optim.optimizer import DistributedOptimizer
-from mpitrain.synchronizers.inner import scheduler_sync
 
 MODES = {
     "at_end": {"schedule": "at_end"},
@@ -143,6 +140,8 @@ def synchronized_after(net, opt, step, loss):
 
 def scaled(net, opt, step, loss):
     scaler = vars(opt).setdefault("scaler", torch.amp.GradScaler("cpu", 256.0, growth_interval=2))
+    if isinstance(opt, DistributedOptimizer):
+        opt.register_state(scaler)
     opt.zero_grad()
     found = scaler.scale(loss(step))
     if step in (0, 3, 5):
@@ -219,90 +218,55 @@ def test_a_zero_grad_after_the_last_step_reaches_finished_ranks(by_model):
     assert run(2, program) == [-4, -4]
 
 
-@pytest.fixture
-def heap(monkeypatch):
-    """Give each thread a heap of its own, in another order on rank 1."""
-    local = threading.local()
-
-    def fill(comm, *objects):
-        local.objects = objects[::-1] if comm.rank else objects
-
-    def search(base):
-        return [item for item in local.objects if isinstance(item, base)]
-
-    monkeypatch.setattr(scheduler_sync, "_search_heap", search)
-    return fill
-
-
-def one_weight(comm):
-    net = torch.nn.ParameterList([torch.zeros(1)])
-    return net[0], DistributedOptimizer(torch.optim.SGD(net.parameters(), 1.0), net, comm)
-
-
-def scales_after_join(heap, first_steps, other_is_used, factor=1.0):
-    """Let rank 1 make three steps; return the scales of their scaler and another on each rank."""
+def uneven_steps(scheduler=None, scaler=None, registers=False, **options):
+    """Let rank r make 1 + r steps in a join; return each rank's rate and loss scale."""
 
     def program(comm):
-        weight, opt = one_weight(comm)
-        scaler, other = (torch.amp.GradScaler("cpu", x, growth_interval=1) for x in (4.0, 100.0))
-        heap(comm, scaler, other)
-        if other_is_used:
-            other.scale(weight)
+        net = torch.nn.ParameterList([torch.zeros(1)])
+        opt = DistributedOptimizer(torch.optim.SGD(net.parameters(), 1.0), net, comm, **options)
+        own_scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=1, enabled=bool(scaler))
+        own_scheduler = scheduler and scheduler(opt)
+        if registers:
+            opt.register_state(own_scheduler, own_scaler)
         with opt.join():
-            for step in range(3 if comm.rank else first_steps):
+            for _ in range(1 + comm.rank):
                 opt.zero_grad()
-                scaler.scale(weight * (1.0 if step else factor)).backward()
-                scaler.step(opt)
-                scaler.update()
-        return scaler.get_scale(), other.get_scale()
+                own_scaler.scale(net[0].sum()).backward()
+                own_scaler.step(opt)
+                own_scaler.update()
+                if own_scheduler:
+                    own_scheduler.step()
+        if own_scheduler:
+            own_scheduler.step()
+        return opt.param_groups[0]["lr"], own_scaler.get_scale()
 
-    return run(2, program)
-
-
-@pytest.mark.filterwarnings("ignore:searching the program")
-@pytest.mark.filterwarnings("error::mpitrain.errors.ResultWarning")
-@pytest.mark.parametrize(
-    "first_steps, other_is_used, factor, scale",
-    [(1, False, 1.0, 32), (1, True, torch.inf, 8), (0, True, 1.0, 32)],
-    ids=["stepped", "only overflowed", "no batch"],
-)
-def test_only_the_optimizers_scaler_catches_up(heap, first_steps, other_is_used, factor, scale):
-    assert scales_after_join(heap, first_steps, other_is_used, factor) == [(scale, 100)] * 2
+    return run(SIZE, program)
 
 
-@pytest.mark.filterwarnings("ignore:searching the program")
-def test_a_rank_without_a_batch_does_not_choose_between_unused_scalers(heap):
-    with pytest.warns(ResultWarning, match="cannot tell .*GradScaler.*register_state"):
-        assert scales_after_join(heap, 0, other_is_used=False) == [(4, 100), (32, 100)]
+def harmonic(opt):
+    return torch.optim.lr_scheduler.LambdaLR(opt, lambda step: 1 / (1 + step))
 
 
 @pytest.mark.filterwarnings("error::mpitrain.errors.MPITrainWarning")
-def test_a_scaler_that_has_not_stepped_the_optimizer_gives_no_warning(heap):
-    def program(comm):
-        weight, opt = one_weight(comm)
-        heap(comm, torch.amp.GradScaler("cpu"))
-        with opt.join():
-            for _ in range(1 + comm.rank):
-                weight.backward()
-                opt.step()
-        return weight.item()
-
-    first, second = run(2, program)
-    assert first == second
+def test_registered_objects_catch_up_and_a_program_without_any_is_quiet():
+    assert uneven_steps(harmonic, scaler=True, registers=True) == [(1 / 5, 32)] * SIZE
+    assert uneven_steps() == [(1, 1)] * SIZE
 
 
-@pytest.mark.filterwarnings("ignore:searching the program")
-def test_the_parts_of_a_chained_scheduler_are_not_mixed_up(heap):
-    def program(comm):
-        weight, opt = one_weight(comm)
-        parts = [torch.optim.lr_scheduler.StepLR(opt, size) for size in (5, 7)]
-        scheduler = torch.optim.lr_scheduler.ChainedScheduler(parts)
-        heap(comm, *parts, scheduler)
-        with opt.join():
-            for _ in range(1 + comm.rank):
-                weight.backward()
-                opt.step()
-                scheduler.step()
-        return [(part.step_size, part.last_epoch) for part in parts]
+@pytest.mark.parametrize(
+    "options, message",
+    [
+        ({"scheduler": harmonic}, r"instead of \[0.25\].*register_state"),
+        ({"scheduler": harmonic, "synchronizer": "local_sgd"}, "rates.*register_state"),
+        ({"scaler": True}, "loss scale may differ.*register_state"),
+        ({"scaler": True, "synchronizer": "local_sgd"}, "pass scaler=scaler"),
+    ],
+)
+def test_what_is_not_registered_and_falls_behind_raises(options, message):
+    with pytest.raises(UsageError, match=message):
+        uneven_steps(**options)
 
-    assert run(2, program) == [[(5, 2), (7, 2)]] * 2
+
+def test_an_unregistered_scheduler_whose_rate_shows_nothing_yet_warns():
+    with pytest.warns(ResultWarning, match="it is behind.*register_state"):
+        uneven_steps(lambda opt: torch.optim.lr_scheduler.StepLR(opt, 10))

@@ -89,6 +89,7 @@ def test_ranks_without_a_batch_leave_nobody_waiting(counts):
         net = network()
         opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer="asp")
         schedule = torch.optim.lr_scheduler.ExponentialLR(opt, 0.9)
+        opt.register_state(schedule)
         with opt.join():
             for step in range(counts[comm.rank]):
                 opt.zero_grad()

@@ -135,6 +135,7 @@ def test_ranks_that_were_late_step_with_the_rates_of_the_others():
             sgd(net.parameters()), net, comm, synchronizer=mt.Backup(grace=0.0)
         )
         schedule = torch.optim.lr_scheduler.ExponentialLR(opt, 0.7)
+        opt.register_state(schedule)
         for step in range(9 if comm.rank else 3):
             opt.zero_grad()
             loss_of(net, batch(comm.rank, step)).backward()

@@ -269,6 +269,7 @@ def test_a_rank_that_overflows_skips_alone_and_all_go_on_with_one_scale():
             sgd(net.parameters()), net, comm, synchronizer=mt.LocalSGD(every=4)
         )
         scaler = torch.amp.GradScaler("cpu", 2.0**10, growth_interval=1000)
+        opt.register_state(scaler)
         scales = []
         for step in range(8):
             opt.zero_grad()
@@ -322,6 +323,8 @@ def test_optimizers_step_with_the_scale_of_their_losses_wherever_ranks_meet(betw
             for net in nets
         ]
         scaler = torch.amp.GradScaler("cpu", 2.0 ** (8 + comm.rank))
+        for opt in opts:
+            opt.register_state(scaler)
         before = [net.weight.item() for net in nets]
         for _ in range(2):
             for opt in opts:
@@ -392,6 +395,7 @@ def test_ranks_without_a_batch_take_part_until_all_are_done(synchronizer, counts
         net = network()
         opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer=synchronizer)
         schedule = torch.optim.lr_scheduler.ExponentialLR(opt, 0.9)
+        opt.register_state(schedule)
         for epoch in range(2):
             with opt.join():
                 for step in range(counts[comm.rank]):

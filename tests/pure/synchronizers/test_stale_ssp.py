@@ -239,6 +239,7 @@ def test_an_overflow_is_left_out_of_the_mean():
             torch.optim.SGD(net.parameters(), lr=1.0), net, comm, synchronizer="stale"
         )
         scaler = torch.amp.GradScaler("cpu", 4.0)
+        opt.register_state(scaler)
         for step in range(3):
             opt.zero_grad()
             factor = float("inf") if (comm.rank, step) == (1, 1) else -1.0 - 2 * comm.rank
