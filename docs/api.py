@@ -52,6 +52,7 @@ RETURNED = {"Communicator", "Work", "Bound", "Traffic", "DDPState", "FSDPState"}
 INTERNAL = re.compile(  # members that only mpitrain calls
     "_(?!_call__).*|chosen|fail|gradients|lane|note_step|retire|check_state_dict"
     "|follow|follow_scheduler|exchange|forward|listen|.*communication_state"
+    "|duplicate|subgroup|thread_safe"
     "|of|(begin|end|abort)_training|should_(stop|save)|is_stop_requested|expect_exit|resumed"
 )
 Definition = ast.Module | ast.ClassDef | ast.FunctionDef

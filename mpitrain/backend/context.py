@@ -24,7 +24,7 @@ class Context:
         comm = rank_set.comm
         self.rank, self.size = comm.rank, comm.size
         self.messages, self.internal = rank_set.messages, rank_set.internal
-        self.caller, self._engine = comm._caller, comm._engine
+        self.caller, self._engine = comm.caller, comm.engine
         self._channel, self._callback_channel = rank_set.channel, rank_set.callback_channel
         self._program_thread = get_ident()
         self.seconds = seconds if seconds and seconds != self._engine.timeout else None

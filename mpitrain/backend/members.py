@@ -14,7 +14,6 @@ from mpi4py import MPI
 from mpitrain import config
 from mpitrain.backend.p2p import Messages
 from mpitrain.backend.work import as_torch
-from mpitrain.collectives.placement import number_in_order
 from mpitrain.comm import world
 from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import PeerFailed
@@ -63,7 +62,7 @@ def open_world(seconds: float | None) -> RankSet:
         comm.control.apart(_worlds[comm].callback_channel)  # async_save keeps no pace with steps
         _worlds[comm].only_torch = comm is not previous
     elif timeout is not None and _worlds[comm].only_torch:
-        comm._engine.timeout = timeout
+        comm.engine.timeout = timeout
     return _worlds[comm]
 
 
@@ -96,26 +95,13 @@ def acquire_subset(everyone: RankSet, ranks: list[int], seconds: float | None) -
 
 
 def _create_subset(parent: Communicator, ranks: list[int], index: int) -> RankSet:
-    name = f"{parent._name}/{','.join(map(str, ranks))}" + (f" {index + 1}" if index else "")
-    engine, group = parent._engine, parent.mpi.Get_group().Incl(ranks)
-    mpi = engine.exclusively(lambda: parent.mpi.Create_group(group), f"making the group {name}")
+    name = f"{parent.name}/{','.join(map(str, ranks))}" + (f" {index + 1}" if index else "")
+    group = parent.mpi.Get_group().Incl(ranks)
+    what = f"making the group {name}"
+    mpi = parent.engine.exclusively(lambda: parent.mpi.Create_group(group), what)
     group.Free()
-    engine.owned.append(mpi)
-    nodes = [parent.nodes[rank] for rank in ranks]
-    comm = Communicator(
-        mpi,
-        engine,
-        number_in_order(nodes),
-        timeout=parent.timeout,
-        reproducible=parent.reproducible,
-        debug=parent.debug,
-        name=name,
-        ranks=tuple(parent._ranks[rank] for rank in ranks),
-        measured=parent._measured,
-        seat=parent._seat,
-        placement=tuple(parent._caller.nodes[rank] for rank in ranks),
-    )
-    return RankSet(comm, comm._verbs, comm.control._lane.lane)  # no optimizer uses this control
+    comm = parent.subgroup(mpi, ranks, name)
+    return RankSet(comm, comm.default_lane, comm.control.channel.lane)  # no optimizer uses it
 
 
 def _common_bits(everyone: RankSet, ranks: list[int], bits: int, seconds: float | None) -> int:

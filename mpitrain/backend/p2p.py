@@ -161,9 +161,9 @@ class Messages:
     """Nonblocking send and receive of tensors and arrays. All ranks must construct it."""
 
     def __init__(self, comm: Communicator, name: str) -> None:
-        self.engine, mpi = comm._engine, comm._duplicate(name)
-        label = f"{comm._name} {name}"
-        self._channel = P2PChannel(self.engine, mpi, label, sys.maxsize, comm._ranks)
+        self.engine, mpi = comm.engine, comm.duplicate(name)
+        label = f"{comm.name} {name}"
+        self._channel = P2PChannel(self.engine, mpi, label, sys.maxsize, comm.job_ranks)
         self.engine.lanes.append(self._channel)
         self._size, self._max_tag = comm.size, comm.mpi.Get_attr(MPI.TAG_UB)
 
@@ -178,7 +178,7 @@ class Messages:
         self._check_tag(tag)
         chunks, owner, settle = _split(x, is_send=False)
         work = self._new_work("recv from any rank")
-        work._settle = settle
+        work.settle = settle
         self.engine.submit(self._channel, AnySourceReceive(work, tag, chunks, owner))
         return work
 
@@ -202,7 +202,7 @@ class Messages:
         chunks, owner, settle = _split(x, is_send)
         kind = Send if is_send else Receive
         works = [self._new_work(label) for _ in chunks]
-        works[-1]._settle = settle
+        works[-1].settle = settle
         for work, chunk in zip(works, chunks, strict=True):
             self.engine.submit(self._channel, kind(work, peer, tag, chunk, owner))
         return works[0] if len(works) == 1 else ChunkedWork(works)

@@ -48,6 +48,9 @@ class Communicator:
         timeout (float): Seconds until a wait fails.
     """
 
+    single_queue = False  # see `utils.protocols.Comm`
+    can_split = True
+
     def __init__(self, mpi_comm, engine, nodes, *, timeout, reproducible=False, debug=False,
                  run_dir="", name="world", ranks=None, measured=None, seat=None, placement=None):
         self.mpi = mpi_comm
@@ -61,20 +64,20 @@ class Communicator:
         self.timeout = timeout
         self.reproducible = reproducible
         self.debug = debug
-        self._engine = engine
-        self._name = name
+        self.engine = engine
+        self.name = name
         placement = placement or nodes  # the nodes numbered by switch, for the algorithms only
         self._choose = AlgorithmSelector(placement, reproducible, measured)
-        self._measured = measured  # what `mpitrain tune` found here, a Measured, or None
-        self._ranks = tuple(range(self.size)) if ranks is None else ranks  # in the job
+        self.measured = measured  # what `mpitrain tune` found here, a Measured, or None
+        self.job_ranks = tuple(range(self.size)) if ranks is None else ranks  # in the job
         self._seat = self.local_rank if seat is None else seat  # on the node, in the job
         self._splits, self._lanes = 0, []
         self._spare = Spare(self._lanes)
-        self._caller = Caller(engine, self.rank, self.size, placement, self._choose, reproducible,
+        self.caller = Caller(engine, self.rank, self.size, placement, self._choose, reproducible,
                               measured)
-        self._setup = Lane(engine, mpi_comm, f"{name} set-up", ranks=self._ranks)
-        engine.lanes.append(self._setup)
-        self._verbs = None
+        self.setup_lane = Lane(engine, mpi_comm, f"{name} set-up", ranks=self.job_ranks)
+        engine.lanes.append(self.setup_lane)
+        self.default_lane = None
         self._new_lane("verbs")
         self.control = Control(GroupLane(self, self._new_lane("control")), self._lanes, run_dir,
                                (self.rank, self.size))
@@ -82,7 +85,7 @@ class Communicator:
             _never_compile_collectives()
 
     def __repr__(self):
-        return (f"Communicator({self._name}: rank {self.rank} of {self.size}, "
+        return (f"Communicator({self.name}: rank {self.rank} of {self.size}, "
                 f"node {self.node} of {self.node_count})")
 
     @property
@@ -93,12 +96,12 @@ class Communicator:
     @property
     def thread_safe(self):
         """Whether another thread may use channels of its own."""
-        return self._engine.seat.background
+        return self.engine.seat.background
 
     @property
     def device_backend(self):
         """The library that carries GPU tensors: "mpi" or "nccl"."""
-        return "nccl" if self._engine.nccl else "mpi"
+        return "nccl" if self.engine.nccl else "mpi"
 
     def empty(self, shape, dtype=None):
         """Return an uninitialized CPU tensor that the other ranks of the node can map. Local.
@@ -132,7 +135,7 @@ class Communicator:
         A list is reduced in one fused call. Lists, strided tensors and host staging cost two
         extra copies. `x` must be on a device on all ranks or on none.
         """
-        if done := self._caller.repeat(self._verbs, x, op, algorithm, async_op):
+        if done := self.caller.repeat(self.default_lane, x, op, algorithm, async_op):
             return done if async_op else x
         if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := autograd_for(x)):
             return passing.all_reduce(self, x, op, algorithm, async_op)
@@ -198,7 +201,7 @@ class Communicator:
         if self.size == 1:
             out[...] = x
         source, target = span_of(x, "all_to_all", writable=False), span_of(out, "all_to_all")
-        work = self._caller.all_to_all(self._verbs, source, target, out, not async_op)
+        work = self.caller.all_to_all(self.default_lane, source, target, out, not async_op)
         return work if async_op else work.result()
 
     def broadcast(self, x, root=0, algorithm="auto", async_op=False):
@@ -232,13 +235,13 @@ class Communicator:
         span = span_of(x if source is None else copy_of(x), collective)
         check_bound(collective, x, span)
         op = op if "reduce" in collective else None
-        call = self._caller.call_of(self._verbs, collective, span, op, algorithm, root)
-        return Bound(self._caller, self._verbs, call, span, x, source)
+        call = self.caller.call_of(self.default_lane, collective, span, op, algorithm, root)
+        return Bound(self.caller, self.default_lane, call, span, x, source)
 
     @handled.noting
     def barrier(self):
         """Block until every rank has called it."""
-        self._caller.meet(self._verbs, "barrier()")
+        self.caller.meet(self.default_lane, "barrier()")
 
     @handled.noting
     def broadcast_object(self, o, root=0):
@@ -258,7 +261,7 @@ class Communicator:
         effect while this rank itself waits. The first step, compilation and checkpoints are
         announced automatically.
         """
-        watch = self._engine.witness
+        watch = self.engine.witness
         if watch is None:
             yield
             return
@@ -270,8 +273,8 @@ class Communicator:
 
     def note_step(self, step, saved=False):
         """Note for the status page that `step` steps are done; saved: in all, by a checkpoint."""
-        if self._engine.witness is not None:
-            self._engine.witness.note_step(step, saved)
+        if self.engine.witness is not None:
+            self.engine.witness.note_step(step, saved)
 
     # -- groups and lanes ------------------------------------------------------------------------
 
@@ -289,20 +292,25 @@ class Communicator:
         from mpi4py import MPI
 
         self._splits += 1
-        group = self._engine.exclusively(
+        group = self.engine.exclusively(
             lambda: self.mpi.Split(MPI.UNDEFINED if color is None else color, key),
-            f"{self._name} split")
+            f"{self.name} split")
         if color is None:
             return None
-        self._engine.owned.append(group)
         members = sorted((k, rank) for rank, (c, k) in enumerate(colors) if c == color)
-        nodes = [self.nodes[rank] for _, rank in members]
-        return Communicator(group, self._engine, number_in_order(nodes),
+        return self.subgroup(group, [rank for _, rank in members],
+                             f"{self.name}/{self._splits}.{color}")
+
+    def subgroup(self, mpi_comm, members, name):
+        """Return the Communicator of a new MPI communicator of these ranks. Collective there."""
+        self.engine.owned.append(mpi_comm)
+        return Communicator(mpi_comm, self.engine,
+                            number_in_order([self.nodes[rank] for rank in members]),
                             timeout=self.timeout, reproducible=self.reproducible,
-                            debug=self.debug, name=f"{self._name}/{self._splits}.{color}",
-                            ranks=tuple(self._ranks[rank] for _, rank in members),
-                            measured=self._measured, seat=self._seat,
-                            placement=tuple(self._caller.nodes[rank] for _, rank in members))
+                            debug=self.debug, name=name,
+                            ranks=tuple(self.job_ranks[rank] for rank in members),
+                            measured=self.measured, seat=self._seat,
+                            placement=tuple(self.caller.nodes[rank] for rank in members))
 
     def lane(self, name, bulk=False):
         """Return a GroupLane, with an order of its own: a new one, or one retired. Collective.
@@ -321,46 +329,46 @@ class Communicator:
         def end():
             finish()
             self._spare.put(lane)
-        self._engine.seat.outside(end)
+        self.engine.seat.outside(end)
 
     def _new_lane(self, name, window=1, bulk=False):
-        same = sum(lane.name.startswith(f"{self._name} {name}") for lane in self._lanes)
-        name = f"{self._name} {name}" + (f" {same + 1}" if same else "")
-        lane = Lane(self._engine, self._duplicate(name), name, window, self._ranks)
+        same = sum(lane.name.startswith(f"{self.name} {name}") for lane in self._lanes)
+        name = f"{self.name} {name}" + (f" {same + 1}" if same else "")
+        lane = Lane(self.engine, self.duplicate(name), name, window, self.job_ranks)
         self._lanes.append(lane)
-        self._engine.lanes.append(lane)
+        self.engine.lanes.append(lane)
         if self.debug and self.size > 1:
-            lane.twin = Lane(self._engine, self._duplicate(f"{name} debug"), f"{name} debug", 1,
-                             self._ranks)
-            self._engine.lanes.append(lane.twin)
-        self._verbs = self._verbs or lane
-        self._open_slots(lane, node.BUDGET if bulk else self._engine.chunk)
+            lane.twin = Lane(self.engine, self.duplicate(f"{name} debug"), f"{name} debug", 1,
+                             self.job_ranks)
+            self.engine.lanes.append(lane.twin)
+        self.default_lane = self.default_lane or lane
+        self._open_slots(lane, node.BUDGET if bulk else self.engine.chunk)
         return lane
 
     def _open_slots(self, lane, chunk):
         """Give `lane` shared slots, if ranks share a node and can. Collective."""
-        if self._engine.slots is not None and self.node_count < self.size:
-            lane.slots = node.open_sets(self._engine.slots, self.all_gather_object, self.rank,
+        if self.engine.slots is not None and self.node_count < self.size:
+            lane.slots = node.open_sets(self.engine.slots, self.all_gather_object, self.rank,
                                         self.nodes, lane.window, chunk)
 
-    def _duplicate(self, name):
+    def duplicate(self, name):
         """Return an MPI communicator for the lane `name`. Collective."""
         if self.size == 1:
             return self.mpi
-        comm = self._caller.duplicate(self._setup, name)
-        self._engine.owned.append(comm)
+        comm = self.caller.duplicate(self.setup_lane, name)
+        self.engine.owned.append(comm)
         return comm
 
     def chosen(self, collective, nbytes):
         """Return what "auto" is for so many bytes; "node": the node's shared slots. Local."""
-        slots = self._verbs is not None and self._verbs.slots is not None
+        slots = self.default_lane is not None and self.default_lane.slots is not None
         return self._choose(collective, nbytes, slots and collective in node.COLLECTIVES)
 
     def _verb(self, collective, span, op, algorithm, async_op, value, root=0, bounds=None):
         if async_op:
-            return self._caller.start(self._verbs, collective, span, op, algorithm, root=root,
+            return self.caller.start(self.default_lane, collective, span, op, algorithm, root=root,
                                       bounds=bounds, value=value)
-        self._caller.run(self._verbs, collective, span, op, algorithm, root, bounds)
+        self.caller.run(self.default_lane, collective, span, op, algorithm, root, bounds)
         return value
 
 

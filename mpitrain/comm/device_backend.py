@@ -24,7 +24,7 @@ def allowed_transports(table: Measured | None, backend: str) -> Measured | None:
 
 def start(comm: Communicator, backend: str) -> None:
     """Set up `backend`, which is '' if the user has chosen none. Collective."""
-    with_nccl = comm._engine.exclusively(  # which has a deadline
+    with_nccl = comm.engine.exclusively(  # which has a deadline
         lambda: comm.mpi.allgather(backend == "nccl"), "comparing the ranks' device_backend"
     )
     if any(with_nccl) and not all(with_nccl):
@@ -35,10 +35,10 @@ def start(comm: Communicator, backend: str) -> None:
     if backend == "nccl" and not comm.reproducible:
         from mpitrain.comm.nccl import Nccl
 
-        comm._engine.nccl = Nccl(comm)
-        comm._engine.nccl.connect(comm)
+        comm.engine.nccl = Nccl(comm)
+        comm.engine.nccl.connect(comm)
     elif not backend and comm.rank == 0:
-        comm._engine.on_host_staging = _suggest_nccl
+        comm.engine.on_host_staging = _suggest_nccl
 
 
 @cache  # so that it prints once

@@ -104,7 +104,7 @@ class GroupLane:
     """
 
     def __init__(self, comm, lane, name=""):
-        self._caller = comm._caller
+        self.caller = comm.caller
         self.lane = lane
         self.name = name  # that it was asked for by
 
@@ -115,7 +115,7 @@ class GroupLane:
 
     def all_reduce(self, flat, op="mean", algorithm="auto", what=None):
         """Reduce `flat` in place; its Work's result is `flat`."""
-        return (self._caller.repeat(self.lane, flat, op, algorithm, True, what)
+        return (self.caller.repeat(self.lane, flat, op, algorithm, True, what)
                 or self._start("all_reduce", flat, op, algorithm, what))
 
     def reduce_scatter(self, flat, op="mean", algorithm="auto", what=None, bounds=None):
@@ -135,13 +135,13 @@ class GroupLane:
         span = span_of(flat, collective)
         if span.device is not None:
             span.owner = flat  # what is kept is no further tensor of this memory: `AliasTracker`
-        call = self._caller.call_of(self.lane, collective, span, op, algorithm, bounds=bounds)
-        return Bound(self._caller, self.lane, call, span, flat, what=what)
+        call = self.caller.call_of(self.lane, collective, span, op, algorithm, bounds=bounds)
+        return Bound(self.caller, self.lane, call, span, flat, what=what)
 
     def all_to_all(self, flat, what=None):
         """Let block r of `flat` be what rank r has in this rank's block; its Work's result."""
         out = empty_like(flat, flat.shape)
-        return self._caller.all_to_all(self.lane, span_of(flat, "all_to_all"),
+        return self.caller.all_to_all(self.lane, span_of(flat, "all_to_all"),
                                        span_of(out, "all_to_all"), out, False, what)
 
     def all_to_all_v(self, flat, sent, received, what=None):
@@ -151,7 +151,7 @@ class GroupLane:
         """
         out = empty_like(flat, (int(received.sum()),))
         source, target = span_of(flat, "all_to_all_v"), span_of(out, "all_to_all_v")
-        return self._caller.all_to_all_v(self.lane, source, sent, target, received, out, what)
+        return self.caller.all_to_all_v(self.lane, source, sent, target, received, out, what)
 
     def swap(self, flat, to, source=None, what=None):
         """Send the first half of `flat` to rank `to`, and fill the second from rank `source`.
@@ -160,24 +160,24 @@ class GroupLane:
         receives from nobody; in both places: it gets its own. The Work's result: the second half.
         """
         half = flat.numel() // 2
-        if to == self._caller.rank and source in (None, to):
+        if to == self.caller.rank and source in (None, to):
             flat[half:].copy_(flat[:half])
-        return start_swap(self._caller, self.lane, span_of(flat, "swap"), to,
+        return start_swap(self.caller, self.lane, span_of(flat, "swap"), to,
                           to if source is None else source, flat[half:], what)
 
     @property
     def direct(self):
         """See `utils.protocols.NcclChannel`."""
-        return self._caller.engine.nccl.channel(self.lane.ranks)
+        return self.caller.engine.nccl.channel(self.lane.ranks)
 
     def enqueue(self, function, tensors, what):
         """See `utils.protocols.NcclChannel`. The thread that drives the engine calls `function`."""
         spans = [span_of(tensor, what) for tensor in tensors]
-        return self._caller.enqueue(self.lane, function, spans, what)
+        return self.caller.enqueue(self.lane, function, spans, what)
 
     def _start(self, collective, flat, op, algorithm, what, root=0, bounds=None):
         span = span_of(flat, collective)
-        return self._caller.start(self.lane, collective, span, op, algorithm, root=root,
+        return self.caller.start(self.lane, collective, span, op, algorithm, root=root,
                                   bounds=bounds, value=flat, what=what)
 
 

@@ -27,12 +27,9 @@ def metered_channel(channel: Channel, comm: Comm, meter: Counter) -> Channel:
 
 def reduces_by_node(comm: Comm, nbytes: int, on_device: bool) -> bool:
     """Say whether an all-reduce runs within each node first, which a ring does not."""
-    if on_device and getattr(comm, "device_backend", "mpi") == "nccl":
+    if on_device and comm.device_backend == "nccl":
         return False
-    chosen = getattr(comm, "chosen", None)  # a torch process group does not tell its algorithm
-    if chosen is None or not 1 < comm.node_count < comm.size:
-        return False
-    return bool(chosen("all_reduce", nbytes) == "hierarchical")
+    return 1 < comm.node_count < comm.size and comm.chosen("all_reduce", nbytes) == "hierarchical"
 
 
 class MeteredComm:

@@ -42,7 +42,7 @@ class Nccl:
     dtypes = DTYPES
 
     def __init__(self, comm: Communicator) -> None:
-        self._engine, self._rank, self._device = comm._engine, comm.rank, comm.device
+        self._engine, self._rank, self._device = comm.engine, comm.rank, comm.device
         _check_ranks(comm)
         self.order = LaunchOrder()
         self._store = rendezvous.store_of(comm)
@@ -90,7 +90,7 @@ class Nccl:
                 "NCCL_DEBUG=INFO for details, or use MPITRAIN_DEVICE_BACKEND=mpi"
             ) from error
         except (KeyboardInterrupt, SystemExit) as error:  # the other ranks launch it all the same
-            self._engine._break(failure(error, operation.label))
+            self._engine.fail_all(failure(error, operation.label))
             raise
 
     def _group_of(self, ranks: tuple[int, ...]) -> NcclCollectives:
@@ -143,8 +143,7 @@ class Nccl:
             _abort_together([each.group for each in self._groups.copy().values()])
             if fatal:
                 exit_hooks.fail(cause, self._rank)
-            with engine._lock:
-                engine._break(cause)
+            engine.abort(cause)
             deadline.cancel()
 
     def drain(self) -> None:

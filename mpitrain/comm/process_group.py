@@ -55,6 +55,7 @@ class ProcessGroupComm:
         self._group = weakref.ref(group)  # destroy_process_group() must be able to free it
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)
+        self.job_ranks = range(self.size)
         self.timeout = config.environment().timeout
         # Containers on different nodes may have the same host name.
         own = socket.gethostname(), launch.torchrun_node()
@@ -78,6 +79,9 @@ class ProcessGroupComm:
         self.can_split = "cpu:mpi" not in backends.split(",") or self.size == dist.get_world_size()
         place = self.rank, self.size
         self.control = Control(self._channel, [], config.environment().run_dir, place)
+
+    def chosen(self, collective: str, nbytes: int) -> str:
+        return "library"  # a process group does not tell its algorithm
 
     def _connect_gloo(self) -> None:
         """Open a group for flags. Over NCCL they would drain the GPU and queue behind buckets."""

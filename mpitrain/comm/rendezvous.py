@@ -160,7 +160,7 @@ class LazyStore(dist.Store):
         super().__init__()
         self._rank = comm.rank
         self._server = _find_server(comm.rank, comm.all_gather_object)
-        self._mpi = comm._caller.duplicate(comm._setup, "store")
+        self._mpi = comm.caller.duplicate(comm.setup_lane, "store")
         self._store: dist.TCPStore | None = None
         self._lock = threading.Lock()
         self._closed = threading.Event()

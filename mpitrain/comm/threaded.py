@@ -88,9 +88,14 @@ class Comm:
 
     debug = False
     thread_safe = False
+    reproducible = False
+    single_queue = False
+    can_split = True
+    device_backend = "mpi"
 
     def __init__(self, rendezvous: Rendezvous, rank: int, nodes: Sequence[int] = ()) -> None:
         self.rendezvous, self.rank, self.size = rendezvous, rank, rendezvous.size
+        self.job_ranks = range(self.size)
         self.nodes: Sequence[int] = tuple(nodes or [0] * self.size)
         self.node, self.node_count = self.nodes[rank], len(set(self.nodes))
         self.local_size = self.nodes.count(self.node)

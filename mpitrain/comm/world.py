@@ -213,7 +213,7 @@ def _after_fork():
     exit_hooks.last_hooks.clear()
     traces.forget()
     if _world is not None:
-        _world._engine.disown()
+        _world.engine.disown()
 
 
 def _before_finalize():
@@ -221,7 +221,7 @@ def _before_finalize():
     if _world is None:
         return
     # In `finally: MPI.Finalize()`, the program's exception is why the ranks do not meet.
-    cause, failure = sys.exc_info()[1], _world._engine.broken
+    cause, failure = sys.exc_info()[1], _world.engine.broken
     if isinstance(cause, Exception):  # another rank may end the job before it is raised
         text = f"MPI.Finalize() while handling {cause!r}"
         mpi_lifecycle.warn(launch.identity().rank, text, urgent=True)
@@ -276,7 +276,7 @@ def shutdown():
         return
     world, _world, _in_use, _is_single = _world, None, False, False
     sound, _sound = _sound, False  # until the end is reached
-    engine = world._engine
+    engine = world.engine
     if engine.broken is None:
         exit_hooks.run_shutdown_hooks()
         engine.drain()
@@ -284,7 +284,7 @@ def shutdown():
             engine.nccl.drain()
         if engine.witness is not None:
             engine.witness.be_patient()  # rank 0 may have results to write, say
-        world._caller.meet(world._setup, "the end of the program")  # no verb of a rank meets it
+        world.caller.meet(world.setup_lane, "the end of the program")  # no verb of a rank meets it
     if engine.nccl is not None:
         engine.nccl.close()
     engine.close()
@@ -309,11 +309,11 @@ def renew(timeout, **options):
     The arguments are those of `init`. What had failed cannot be ended well, so MPI is not, at exit.
     """
     if _world is not None:
-        MPI, engine = launch.load_mpi(), _world._engine
+        MPI, engine = launch.load_mpi(), _world.engine
         roll_call.await_all(MPI, _world.mpi, timeout or engine.timeout)
         if _world.mpi.allreduce(engine.broken is not None, MPI.LOR):
-            with engine._lock:  # which changes nothing where it has failed itself
-                engine._break(Broken("another rank's Communicator has failed"))
+            # which changes nothing where it has failed itself
+            engine.abort(Broken("another rank's Communicator has failed"))
             shutdown()
     return _open(timeout=timeout, **options)  # the backend compares the ranks with torch's
 
@@ -378,8 +378,8 @@ def _configure_regions(world, environment):
     """Let the ranks of this node map each other's buffers, if they share slots."""
     from mpitrain.executors.runners import regions
 
-    mapped = environment.mapped_buffers and world.local_size > 1 and world._verbs.slots
-    regions.configure(world._engine.slots if mapped else None, may_note=world.local_rank == 0)
+    mapped = environment.mapped_buffers and world.local_size > 1 and world.default_lane.slots
+    regions.configure(world.engine.slots if mapped else None, may_note=world.local_rank == 0)
 
 
 def _watch(MPI, world, environment):
@@ -395,8 +395,8 @@ def _watch(MPI, world, environment):
     comm = None
     if len(layout.ranks) > 1 and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
         comm = world.mpi.Dup()
-        world._engine.owned.append(comm)
-    world._engine.witness = Watch(world._engine, comm, world.rank, world.size, directory, run=run,
+        world.engine.owned.append(comm)
+    world.engine.witness = Watch(world.engine, comm, world.rank, world.size, directory, run=run,
                                   run_dir=run_dir, layout=layout, warn_after=environment.warn_after,
                                   sample_steps=steps.sample)
 
@@ -409,12 +409,12 @@ def _cut(world):
     from mpitrain.executors.engine import links
     from mpitrain.executors.runners.plan import piece_on
 
-    inter = world._measured.machine.inter if world._measured else DEFAULT.inter
+    inter = world.measured.machine.inter if world.measured else DEFAULT.inter
     if world.node_count == 1 or inter != DEFAULT.inter:
-        world._engine.piece = piece_on(inter.beta)
+        world.engine.piece = piece_on(inter.beta)
     else:
-        world._engine.piece = links.find_piece(world._engine, world._setup, world.rank, world.nodes,
-                                               lambda values: world.all_reduce(values, "max"))
+        world.engine.piece = links.find_piece(world.engine, world.setup_lane, world.rank,
+                                              world.nodes, lambda values: world.all_reduce(values, "max"))
 
 
 def _check_transport(world):
@@ -427,7 +427,8 @@ def _check_transport(world):
     ports = rdma.active_ports()
     if world.node_count == 1 or not world.all_reduce(numpy.array([len(ports)]), "min")[0]:
         return
-    over_tcp = links.find_transport(world._engine, world._setup, world.rank, world.nodes) == "TCP"
+    transport = links.find_transport(world.engine, world.setup_lane, world.rank, world.nodes)
+    over_tcp = transport == "TCP"
     first = world.all_reduce(numpy.array([world.rank if over_tcp else world.size]), "min")[0]
     if first == world.rank and not _warned_of_tcp:
         _warned_of_tcp = True
@@ -452,9 +453,9 @@ def _at_exit(is_last=False):
     # last_value: the exception that ends the program, if one does
     well = _sound and not (_in_use and hasattr(sys, "last_value"))
     if _world is not None:
-        well = well and _world._engine.broken is None
+        well = well and _world.engine.broken is None
         if not well:
-            for lane in _world._engine.lanes:
+            for lane in _world.engine.lanes:
                 lane.give_up()
     if well:
         gloo_exit.note_groups()
@@ -472,9 +473,9 @@ def _at_exit(is_last=False):
         launch.finalize_at_exit(int(hasattr(sys, "last_value")))
         return
     gloo_exit.name_ended_rank()
-    if _world is not None and _world._engine.nccl is not None:
-        _world._engine.nccl.abort(Broken("the program has failed"))
-    exit_hooks.before_unfinalized_exit(_world._engine.broken if _world is not None else None)
+    if _world is not None and _world.engine.nccl is not None:
+        _world.engine.nccl.abort(Broken("the program has failed"))
+    exit_hooks.before_unfinalized_exit(_world.engine.broken if _world is not None else None)
     if not (launch.finalizes() or mpi_lifecycle.aborting.is_set()):
         sys.stdout.flush()
         sys.stderr.flush()

@@ -86,7 +86,7 @@ def launch(name: str, programs: int, like: Tensor, arguments: tuple[Any, ...]) -
 
 
 CheckKey = tuple[Hashable, ...]  # begins with the `Kernels`, or with the name of a sweep
-_usable: dict[CheckKey, bool] = {}
+checked_kernels: dict[CheckKey, bool] = {}
 
 
 def supports(values: Tensor, messages: Tensor | None, residual: Residual) -> bool:
@@ -110,9 +110,9 @@ def is_usable(kernels: Kernels, codec: Any, values: Tensor) -> bool:
 
 def check_once(key: CheckKey, user: Any, device: torch.device, compare: Callable[[], None]) -> bool:
     """Return whether `compare` passed when `key` was first seen. A failure names their `user`."""
-    if key not in _usable:  # after one failure, nothing more is compiled or reported
-        _usable[key] = all(_usable.values()) and _passes(user, device, compare)
-    return _usable[key]
+    if key not in checked_kernels:  # after one failure, nothing more is compiled or reported
+        checked_kernels[key] = all(checked_kernels.values()) and _passes(user, device, compare)
+    return checked_kernels[key]
 
 
 def _passes(user: Any, device: torch.device, compare: Callable[[], None]) -> bool:

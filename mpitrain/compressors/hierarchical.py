@@ -234,7 +234,7 @@ def open_hierarchy(
         scatter_channel=open_channel("node reduce-scatter", node_comm, bulk=True),
         gather_channel=open_channel("node all-gather", node_comm, bulk=True),
         cross_channels=[cross and open_channel(f"messages {phase + 1}", cross) for phase in phases],
-        blocking=getattr(comm, "single_queue", False),
+        blocking=comm.single_queue,
     )
 
 

@@ -32,7 +32,7 @@ class BucketQueue:
     def __init__(self, comm: Any) -> None:
         self.channel = comm.lane("horovod buckets")
         comm.control.apart(self.channel.lane)
-        self._engine = comm._engine
+        self._engine = comm.engine
         self.owner: Callable[[], object] = lambda: None  # a weak reference
         self.op = "mean"
         self.formats: list[tuple[int, torch.dtype, torch.device]] = []  # of each bucket, as sent
@@ -81,9 +81,9 @@ class Queues:
         comm = self._comm
         del _queues[comm]
         if self.all:
-            if comm._engine.witness is not None:
-                comm._engine.witness.be_patient()  # as in `shutdown`: rank 0 may have work left
-            comm._caller.meet(comm._setup, "the end of the program")
+            if comm.engine.witness is not None:
+                comm.engine.witness.be_patient()  # as in `shutdown`: rank 0 may have work left
+            comm.caller.meet(comm.setup_lane, "the end of the program")
         for queue in self.all:
             queue.finish(comm, queue.no_status())
             queue.formats = []  # nothing is launched any more

@@ -267,7 +267,7 @@ class Coordinator:
             self._cleanup.callback(param.register_hook(wrapped).remove)
 
     def _watch_for_ddp(self, comm: Comm) -> None:
-        ranks = getattr(comm, "_ranks", range(comm.size))
+        ranks = comm.job_ranks
         replica = self.replica
         self.double_reduction = DoubleReduction(
             "mt.DistributedOptimizer",

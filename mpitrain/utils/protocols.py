@@ -88,7 +88,16 @@ class Comm(Group, Protocol):
     """A group of ranks with tensor collectives; see `Communicator`."""
 
     control: Any  # the per-step control all-reduce, `executors.engine.control.Control`
+    single_queue: bool  # whether all channels share one order, and make progress only in waits
+    can_split: bool
 
+    @property
+    def reproducible(self) -> bool: ...  # whether sums must not depend on buckets or nodes
+    @property
+    def job_ranks(self) -> Sequence[int]: ...  # by rank: its rank before any `split`
+    @property
+    def device_backend(self) -> str: ...  # what carries GPU tensors, such as "mpi" or "nccl"
+    def chosen(self, collective: str, nbytes: int) -> str: ...  # the algorithm behind "auto"
     def all_reduce(self, x: Any, op: str = "sum", *args: Any, **kwargs: Any) -> Any: ...
     def all_gather(self, x: Any, *args: Any, **kwargs: Any) -> Any: ...
     def broadcast(self, x: Any, root: int = 0, *args: Any, **kwargs: Any) -> Any: ...

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.mpi
 
 def announced(comm):
     """What this rank's status page says it is busy with."""
-    return comm._engine.witness.content()["busy"]
+    return comm.engine.witness.content()["busy"]
 
 
 @pytest.mark.long
@@ -35,7 +35,7 @@ def test_the_first_step_and_later_compilations_are_announced(comm):
         assert announced(comm) == ""
         optimizer.zero_grad()
     assert seen == ["the first step"] * 2 + [""] + ["a compilation", ""]
-    assert comm._engine.witness.content()["step"] == 3
+    assert comm.engine.witness.content()["step"] == 3
 
 
 @pytest.mark.many_ranks

@@ -186,7 +186,7 @@ def test_reduce_scatter_copies_its_input_only_if_it_must(comm, rank, size, case)
         source.zero_()
         work.wait()
     assert torch.equal(output, size * values.chunk(size)[rank] + sum(range(size)))
-    if comm._engine.slots is not None and comm.node_count == 1 < size:
+    if comm.engine.slots is not None and comm.node_count == 1 < size:
         assert clone.called == (case != "plain")
 
 
@@ -417,7 +417,7 @@ def test_a_monitored_barrier_names_who_is_missing_and_the_group_goes_on(rank, si
 @pytest.mark.long
 def test_a_group_may_have_more_time_than_all_ranks_have(rank, monkeypatch):
     part = dist.new_group(timeout=timedelta(seconds=60))
-    monkeypatch.setattr(dist.group.WORLD.rank_set.comm._engine, "timeout", 0.5)
+    monkeypatch.setattr(dist.group.WORLD.rank_set.comm.engine, "timeout", 0.5)
     for call in (dist.barrier, lambda group: dist.all_reduce(torch.ones(1), group=group)):
         time.sleep(1 if rank == 0 else 0)
         call(group=part)
@@ -435,7 +435,7 @@ def test_a_groups_timeout_can_be_raised_later(rank):
 
 
 def test_a_message_that_nobody_waits_for_has_no_deadline(rank, size):
-    engine, x = dist.group.WORLD.rank_set.comm._engine, torch.zeros(1)
+    engine, x = dist.group.WORLD.rank_set.comm.engine, torch.zeros(1)
     work = dist.irecv(x, (rank - 1) % size)
     assert not work.is_completed() and engine._underway.overdue(0) is None
     dist.barrier()

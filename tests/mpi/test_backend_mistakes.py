@@ -88,7 +88,7 @@ def test_what_fails_while_it_is_called_is_a_runtime_error_too(monkeypatch):
 @pytest.mark.parametrize("only_torch", [True, False])
 def test_the_next_group_of_all_ranks_brings_its_own_timeout(monkeypatch, only_torch):
     rank_set = dist.group.WORLD.rank_set
-    engine = rank_set.comm._engine
+    engine = rank_set.comm.engine
     monkeypatch.setattr(engine, "timeout", 50)
     monkeypatch.setattr(rank_set, "only_torch", only_torch)
     assert members.open_world(70.0) is rank_set and engine.timeout == (70 if only_torch else 50)

@@ -113,7 +113,7 @@ def test_the_gauges_move_what_they_say(comm):
 
 def test_the_wire_is_measured_where_there_are_nodes(comm):
     two = Communicator(
-        comm.mpi, comm._engine, tuple(rank % 2 for rank in range(comm.size)), timeout=30
+        comm.mpi, comm.engine, tuple(rank % 2 for rank in range(comm.size)), timeout=30
     )
     cross, wire = limits.gauges(two)
     slowest = two.all_reduce(np.array([wire.seconds(2)]), "max")

@@ -103,7 +103,7 @@ def test_a_step_beside_a_wait_is_timed_while_the_others_wait_for_rank_0(comm, ch
     pending = []
 
     def timed(way, steps):
-        pending.append(comm._engine.pending)
+        pending.append(comm.engine.pending)
         comm.barrier()  # rank 0 does not go on before all have looked
         return float(len(pending))
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.mpi(min_size=2)
 @functools.cache
 def on_nodes(comm):
     nodes = tuple(2 * rank // comm.size for rank in range(comm.size))
-    return Communicator(comm.mpi, comm._engine, nodes, timeout=60, name="two pretended nodes")
+    return Communicator(comm.mpi, comm.engine, nodes, timeout=60, name="two pretended nodes")
 
 
 def trained(comm, wrapped, synchronizer):

@@ -35,7 +35,7 @@ def test_a_communicator_sends_the_pieces(comm, directory, mode):
     if mode == "collective" and not h5py.get_config().mpi:
         pytest.skip("h5py was built without MPI")
     nodes = tuple(rank // 2 for rank in range(comm.size))
-    pairs = Communicator(comm.mpi, comm._engine, nodes, timeout=60, name=f"pairs, {mode}")
+    pairs = Communicator(comm.mpi, comm.engine, nodes, timeout=60, name=f"pairs, {mode}")
     options = {"coherent": False} if mode == "single writer" else {"coherent": True, "mode": mode}
     round_trip(directory, pairs, pairs, comm, **options)
 

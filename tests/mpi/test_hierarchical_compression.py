@@ -18,7 +18,7 @@ SHAPES = (64, 128), (16, 16), (300, 512), (24, 32)
 @functools.cache
 def on_nodes(comm):
     nodes = tuple(rank % 2 for rank in range(comm.size))
-    return Communicator(comm.mpi, comm._engine, nodes, timeout=60, name="two cyclic nodes")
+    return Communicator(comm.mpi, comm.engine, nodes, timeout=60, name="two cyclic nodes")
 
 
 def gradient(rank, step, shape):

@@ -23,14 +23,14 @@ COUNT = 1 << 20
 
 @pytest.fixture(autouse=True)
 def _needs_slots(comm):
-    if comm._engine.slots is None:  # without a compiler, or by MPITRAIN_EXECUTOR
+    if comm.engine.slots is None:  # without a compiler, or by MPITRAIN_EXECUTOR
         assert "CI" not in os.environ or "MPITRAIN_EXECUTOR" in os.environ, "run `make native`"
         pytest.skip("the native part is not in use")
 
 
 def in_place(comm):
     """Return how many collectives have run in place."""
-    return sum(slots.in_place for lane in comm._engine.lanes for slots in lane.slots or ())
+    return sum(slots.in_place for lane in comm.engine.lanes for slots in lane.slots or ())
 
 
 def mapped_bytes(comm):
@@ -208,7 +208,7 @@ def test_training_is_in_place_with_the_same_bits_and_own_parameters(comm, monkey
 @pytest.mark.parametrize("options", [{"algorithm": "hierarchical"}, {"compressor": "int8"}])
 def test_the_node_stage_between_nodes_is_in_place(comm, monkeypatch, options):
     nodes = tuple(rank // 2 for rank in range(comm.size))
-    comm = Communicator(comm.mpi, comm._engine, nodes, timeout=60, name="pairs")
+    comm = Communicator(comm.mpi, comm.engine, nodes, timeout=60, name="pairs")
     mapped, calls = train(comm, {"schedule": "wait_free", **options})
     monkeypatch.setattr(regions._allocator, "library", None)
     assert torch.equal(mapped, train(comm, {"schedule": "wait_free", **options})[0])

@@ -12,7 +12,11 @@ from mpitrain.executors.runners.plan import LEAST, PIECE
 def find(comm, nodes):
     """Return what find_piece says on each rank."""
     piece = links.find_piece(
-        comm._engine, comm._setup, comm.rank, nodes, lambda values: comm.all_reduce(values, "max")
+        comm.engine,
+        comm.setup_lane,
+        comm.rank,
+        nodes,
+        lambda values: comm.all_reduce(values, "max"),
     )
     return comm.all_gather_object(piece)
 

@@ -18,7 +18,7 @@ def disagreement(comm, build, **options):
     with pytest.raises(Disagreement) as caught:
         model, optimizer = build(comm.rank == comm.size - 1)
         DistributedOptimizer(optimizer, model, comm, **options)
-    assert time.monotonic() - begun < comm._engine.timeout / 2  # no deadline had to pass
+    assert time.monotonic() - begun < comm.engine.timeout / 2  # no deadline had to pass
     assert len(set(comm.all_gather_object(str(caught.value)))) == 1
     return str(caught.value)
 

@@ -31,13 +31,13 @@ pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.many_ranks, pytest.mark.f
 @functools.cache
 def on_nodes(comm, nodes):
     """Return a Communicator of the ranks of `comm` that takes them to be on `nodes`."""
-    return Communicator(comm.mpi, comm._engine, nodes, timeout=60, name=f"pretended {nodes}")
+    return Communicator(comm.mpi, comm.engine, nodes, timeout=60, name=f"pretended {nodes}")
 
 
 @pytest.fixture
 def communicators(comm):
     """One for each shape that these ranks can pretend."""
-    if comm._engine.slots is None:
+    if comm.engine.slots is None:
         pytest.skip("the native part is not built")
     return [on_nodes(comm, nodes) for nodes in shapes(comm.size)]
 
@@ -57,8 +57,8 @@ def run_staged(comm, x, op, between, segment):
     plan = stages.all_reduce(
         comm.rank, comm.nodes, span.count, span.dtype, op, between=between, segment=segment
     )
-    work = Work(comm._engine, comm._verbs, "staged")
-    comm._engine.run(comm._verbs, Operation(work, plan, span.address, keep=x))
+    work = Work(comm.engine, comm.default_lane, "staged")
+    comm.engine.run(comm.default_lane, Operation(work, plan, span.address, keep=x))
     return plan
 
 
@@ -115,12 +115,12 @@ def test_segments_leave_the_same_values(comm, communicators, segment):
 def test_a_blocking_call_goes_on_from_the_stage_that_outlasts_its_time(
     comm, communicators, monkeypatch
 ):
-    run, seconds = comm._engine.runner.run, []
+    run, seconds = comm.engine.runner.run, []
 
     def limited(plan, address, where, tag, longest, spin):
         return run(plan, address, where, tag, seconds.pop(0) if seconds else longest, spin)
 
-    monkeypatch.setattr(comm._engine.runner, "run", limited)
+    monkeypatch.setattr(comm.engine.runner, "run", limited)
     for several in communicators:
         every = values(several, 30_001, torch.float32)
         for stage in (0, 1, 2, 1, 0):  # the operation is reused

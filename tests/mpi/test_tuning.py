@@ -91,7 +91,7 @@ def test_auto_takes_the_measured_algorithm_up_to_its_border(comm):
         },
         TABLE,
     )
-    tuned = Communicator(comm.mpi, comm._engine, comm.nodes, timeout=30, measured=found)
+    tuned = Communicator(comm.mpi, comm.engine, comm.nodes, timeout=30, measured=found)
     for slots in (False, True):
         assert tuned._choose("all_reduce", 1000, slots) == "tree"
         assert tuned._choose("all_reduce", 1001, slots) == "library"
@@ -113,7 +113,7 @@ def test_reproducible_sums_ignore_rows_without_a_fixed_order(comm):
         TABLE,
     )
     tuned = Communicator(
-        comm.mpi, comm._engine, comm.nodes, timeout=30, reproducible=True, measured=found
+        comm.mpi, comm.engine, comm.nodes, timeout=30, reproducible=True, measured=found
     )
     name = tuned._choose("all_reduce", 1 << 20, False)
     assert TABLE["all_reduce"][name].reproducible
@@ -132,7 +132,7 @@ def test_what_is_measured_makes_a_valid_table(comm):
 
 def test_links_between_nodes_are_measured_where_there_are_nodes(comm):
     nodes = tuple(rank % 2 for rank in range(comm.size))
-    two = Communicator(comm.mpi, comm._engine, nodes, timeout=30)
+    two = Communicator(comm.mpi, comm.engine, nodes, timeout=30)
     links, notes = machine.measure(two, repeats=2)
     assert links.inter != DEFAULT.inter and links.inter.alpha + links.inter.beta > 0
     assert any("intra is the default" in note for note in notes) == (comm.size == 2)

@@ -95,12 +95,12 @@ def test_a_call_like_an_earlier_one_still_looks_at_how_its_operand_lies(comm, as
 
 def test_a_list_is_reduced_in_one_call(comm):
     parts = [torch.full((3,), float(comm.rank)), torch.full((2, 2), comm.rank * 2.0), torch.ones(0)]
-    place = comm._verbs.place
+    place = comm.default_lane.place
     assert comm.all_reduce(parts) is parts
     total = comm.size * (comm.size - 1) / 2
     assert parts[0].tolist() == [total] * 3
     assert parts[1].tolist() == [[2 * total] * 2] * 2
-    assert comm._verbs.place <= place + 1
+    assert comm.default_lane.place <= place + 1
 
 
 def test_asynchronous_calls_end_in_any_order_of_waiting(comm):
@@ -141,7 +141,7 @@ def test_all_gather_v_joins_unequal_lengths(comm):
 
 def test_all_to_all_between_nodes_in_pieces_and_several_at_once(comm, monkeypatch):
     monkeypatch.setattr("mpitrain.executors.engine.all_to_all.beats_library", lambda *_: True)
-    monkeypatch.setattr(comm._engine, "piece", 1024)
+    monkeypatch.setattr(comm.engine, "piece", 1024)
     every = [
         torch.arange(comm.size**2 * count).view(comm.size, comm.size, count).to(dtype)
         for count, dtype in ((0, torch.float32), (1, torch.uint8), (1001, torch.complex64))

@@ -69,7 +69,7 @@ def test_tune_writes_a_table_that_the_next_run_finds(environ, tmp_path):
     assert {row[:3] for row in found.best} == {("all_reduce", 2, 1)}
     program = (
         "import mpitrain; comm = mpitrain.init(); "
-        "print(comm._measured.provenance[2] if comm.rank == 0 else '')"
+        "print(comm.measured.provenance[2] if comm.rank == 0 else '')"
     )
     script = tmp_path / "who.py"
     script.write_text(program)

@@ -77,7 +77,7 @@ for init in (lambda: hvd.init(part), lambda: hvd.init(members), lambda: hvd.init
     assert hvd.global_process_set.ranks == list(range(part.size))
     hvd.shutdown()
 assert mt.init(part) is mt.init()
-assert len(set(world.allgather(mt.init()._engine.witness._page.path))) == 3
+assert len(set(world.allgather(mt.init().engine.witness._page.path))) == 3
 dist.init_process_group()
 assert (dist.get_rank(), dist.get_world_size()) == (part.rank, part.size)
 MPI.Finalize()
@@ -98,7 +98,7 @@ comm, model = mt.init(), torch.nn.Linear(2, 1)
 optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
 model(torch.ones(2)).backward()
 optimizer.step()
-comm._engine.timeout = 1.0
+comm.engine.timeout = 1.0
 if hvd.rank() == 0:
     model(torch.ones(2)).backward()  # launches a bucket that rank 1 knows nothing of
     time.sleep(3)

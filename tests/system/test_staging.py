@@ -16,7 +16,7 @@ from mpitrain.data import staging
 
 comm = mt.init()
 comm.barrier()
-comm._engine.timeout = 3  # only now, so that a slow start does not count
+comm.engine.timeout = 3  # only now, so that a slow start does not count
 if comm.rank:  # ranks 1 and 2 stand for a node on which the copy takes three timeouts
     update, staging.BLOCK_NBYTES = staging.Progress.update, 1000
     staging.Progress.update = lambda *arguments: (update(*arguments), time.sleep(0.5))

@@ -112,7 +112,7 @@ def trap_python(where, trap):
 
 def set_trap(comm, plan, where):
     """Return a Trap in the executor of `comm`, and how often a call of `plan` comes by it."""
-    trap, runner = Trap(), comm._engine.runner
+    trap, runner = Trap(), comm.engine.runner
     if where == "fold" and not events(plan, where):
         where = "message"  # a leaf of a tree folds nothing
     if where == "moment":

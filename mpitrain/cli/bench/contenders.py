@@ -180,5 +180,5 @@ def in_fixed_order(comm):
     """Return a Communicator of the same ranks that sums over the fixed tree. Collective."""
     from mpitrain.comm.communicator import Communicator
 
-    return Communicator(comm.mpi, comm._engine, comm.nodes, timeout=comm.timeout,
-                        reproducible=True, name=REPRODUCIBLE, measured=comm._measured)
+    return Communicator(comm.mpi, comm.engine, comm.nodes, timeout=comm.timeout,
+                        reproducible=True, name=REPRODUCIBLE, measured=comm.measured)

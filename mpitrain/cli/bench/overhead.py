@@ -37,7 +37,7 @@ class Nothing:
 
     def __init__(self, lane):
         mpitrain.allow("different_models", "same_batches")  # nothing is averaged
-        self._caller, self._lane = lane._caller, lane.lane
+        self._caller, self._lane = lane.caller, lane.lane
 
     def begin(self, arena, adds):
         """A pass begins."""

@@ -62,7 +62,7 @@ def trial(comm):
 
 def report(comm):
     """Run the trial and print its answer, on rank 0. Collective."""
-    caller = comm._caller
+    caller = comm.caller
     caller.aware = caller.mapped = False
     caller.gates = getattr(caller.engine.runner, "library", None)
     if not caller.gates:

@@ -49,7 +49,7 @@ def trial(comm, on_device):
 
 def report(comm, on_device):
     """Run the trial and print its answer, on rank 0. Collective."""
-    comm._caller.mapped = True
+    comm.caller.mapped = True
     pointers.say(WHAT, comm.rank, comm.all_gather_object(trial(comm, on_device)))
 
 

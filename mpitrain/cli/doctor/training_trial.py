@@ -80,7 +80,7 @@ def check_step_time(comm: Any) -> Result:
 def check_triton(comm: Any) -> Result:
     from mpitrain.compressors import fused
 
-    own = [(_name_of(kernels), usable) for (kernels, *_), usable in fused._usable.items()]
+    own = [(_name_of(kernels), usable) for (kernels, *_), usable in fused.checked_kernels.items()]
     by_rank = comm.all_gather_object(own)
     if comm.device.type != fused.DEVICE_TYPE:
         return "SKIP", "not used: no NVIDIA or AMD GPU"

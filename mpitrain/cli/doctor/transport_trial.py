@@ -57,7 +57,7 @@ def run(name: str) -> None:
     comm = mpitrain.init(device_backend="nccl" if name == "nccl" else "mpi")
     if comm.device.type != "cuda":
         sys.exit("the trial's rank sees no GPU")
-    caller = comm._caller
+    caller = comm.caller
     caller.aware, caller.mapped = name == "cuda-aware mpi", name == "cuda ipc"
     caller.gates = caller.engine.runner.library if name == "stream waits" else None
     checks = [check_collectives, lambda comm: mapping.trial(comm, lambda x: x.to(comm.device))]

@@ -38,7 +38,7 @@ def best(comm, collective, sizes, pairs, machine, tell):
 
 def usual(comm, collective, nbytes, machine):
     """Return what auto would take without measured rows: the slots on one node, or the model's."""
-    slots = comm.node_count == 1 and comm._verbs.slots is not None
+    slots = comm.node_count == 1 and comm.default_lane.slots is not None
     if slots and collective in node.COLLECTIVES:
         return "direct"
     return choose(collective, comm.size, nbytes, comm.nodes, machine)

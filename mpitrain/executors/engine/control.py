@@ -64,7 +64,7 @@ class Control:
         self.common_fingerprint = 0  # in the last word, if it was the same on all ranks
         self.word = Word()
         self.saves = 0         # words up to now that asked to save
-        self._lane = lane
+        self.channel = lane
         self._lanes = lanes
         self._apart = []       # those of them that are compared when they are settled only
         self._files = RequestFiles(run_dir if place[0] == 0 else "")
@@ -115,7 +115,7 @@ class Control:
         self._buffer[:] = (digest, -digest, self.stop and max(1, self.reason), self.save,
                            self._wishes[0] if self._wishes else 0, fresh, told, -told)
         self.save = False  # what is asked from here on is for the next word
-        self._work = self._lane.all_reduce(self._buffer, "max", what="control word")
+        self._work = self.channel.all_reduce(self._buffer, "max", what="control word")
 
     def anyone(self, lane, fresh):
         """Say whether some rank has `fresh` gradients or has begun to reduce them. Collective.
@@ -180,7 +180,7 @@ class Control:
         digests = numpy.zeros(size, numpy.int64)
         digests[rank] = self._digest
         try:
-            self._lane.all_reduce(digests, "max", what="digests of calls").wait(timeout=PATIENCE)
+            self.channel.all_reduce(digests, "max", what="digests of calls").wait(timeout=PATIENCE)
         except Timeout:  # some rank has found nothing amiss, and is elsewhere
             digests[:] = 0
         calls = Counter(digests.tolist()).most_common()

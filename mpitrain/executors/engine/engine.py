@@ -218,7 +218,7 @@ class Engine:
         else:
             cause = self.witness.explain(work, seconds)
         if cause is not None:
-            self._break(cause)
+            self.fail_all(cause)
         return PUT_OFF
 
     def let_stream_wait(self, work):
@@ -244,12 +244,12 @@ class Engine:
             for run in ended:
                 self._end(run)
             if self.verdict is not None:
-                self._break(self.verdict)
+                self.fail_all(self.verdict)
             late = None if ended else self._underway.overdue(self.timeout)
             if late is not None:
                 late.timed_from += self._give_up(late.work, None)
         except Exception as error:  # in any thread: who waits must learn of it
-            self._break(error if isinstance(error, Error) else failure(error))
+            self.fail_all(error if isinstance(error, Error) else failure(error))
 
     def _end(self, run):
         if self.broken is not None:  # meanwhile, by another thread
@@ -258,7 +258,7 @@ class Engine:
         if error:
             operation = self._underway.operation_of(run)
             self._graveyard.append(operation)
-            self._break(self.witness.failure(operation.work, error) if self.witness
+            self.fail_all(self.witness.failure(operation.work, error) if self.witness
                         else PeerFailed(f"{describe(operation.work, run)}: {error}"))
             return
         operation = self._underway.end(run)
@@ -278,7 +278,12 @@ class Engine:
 
     # -- the end -----------------------------------------------------------------------------------
 
-    def _break(self, cause):
+    def abort(self, cause):
+        """Do as `fail_all` does, in a thread that does not hold the engine's lock."""
+        with self._lock:
+            self.fail_all(cause)
+
+    def fail_all(self, cause):
         """Fail everything under way with `cause`; free nothing, for MPI may still write there."""
         if self.resting is not None:
             fast_path.activate(self, self.resting)

@@ -94,7 +94,7 @@ def fail_submit(
     driving = engine.seat.driver == get_ident()
     if started or driving:
         lane.active.append(operation)
-        engine._break(failure(error, operation.work))
+        engine.fail_all(failure(error, operation.work))
         if driving:
             engine.seat.leave()
         if isinstance(error, Exception):

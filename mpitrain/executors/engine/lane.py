@@ -16,7 +16,7 @@ TAGS = 32768  # MPI guarantees tags up to 32767; far more than can be under way 
 class Work:
     """The handle of an asynchronous collective. Its methods are local."""
 
-    __slots__ = ("_engine", "_settle", "awaited_until", "call", "check", "crossing",
+    __slots__ = ("_engine", "settle", "awaited_until", "call", "check", "crossing",
                  "ended", "error", "lane", "place", "value", "what")
 
     def __init__(self, engine, lane, what, value=None, settle=None, call=None):
@@ -24,7 +24,7 @@ class Work:
         self.call = call or what  # the call as all ranks must make it; `what` may name a bucket
         self.place = -1  # in the lane's order, once submitted
         self.value = value
-        self._settle = settle  # called by the first that waits; again if that was interrupted
+        self.settle = settle  # called by the first that waits; again if that was interrupted
         self.check = None  # in debug mode: raises Disagreement if the ranks' calls differ
         self.crossing = None  # of tensors on a device: the Crossing
         self.lane = lane
@@ -65,10 +65,10 @@ class Work:
             raise self.error
         if self.crossing is not None:
             self.crossing.order()
-        settle = self._settle
+        settle = self.settle
         if settle is not None:
             settle()
-            self._settle = None
+            self.settle = None
             if self.crossing is not None:
                 self.crossing.extend()
         if block and self.crossing is not None:
@@ -124,8 +124,8 @@ class Operation:
 
     def guard_operand(self):
         """Have `Work.wait` check that the tensor is still where the result is written."""
-        if self.work._settle is None and self.address and storage.is_tensor(self.keep):
-            self.work._settle = storage.guard(self.keep, self.address, self.work.what)
+        if self.work.settle is None and self.address and storage.is_tensor(self.keep):
+            self.work.settle = storage.guard(self.keep, self.address, self.work.what)
 
     def start(self, runner):
         """Start what may start: all of it, or those stages whose turn has come; return the Runs."""

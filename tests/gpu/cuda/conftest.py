@@ -99,8 +99,8 @@ def device(request, monkeypatch):
     if not torch.cuda.is_available():
         pytest.skip("no GPU: torch sees none")
     comm = request.getfixturevalue("comm")
-    wanted, caller = WAYS[request.param], comm._caller
-    if wanted and not (SIMULATED or getattr(comm._measured, wanted, False)):
+    wanted, caller = WAYS[request.param], comm.caller
+    if wanted and not (SIMULATED or getattr(comm.measured, wanted, False)):
         pytest.skip(f"not found to be right here: {request.param}; run `mpitrain tune`")
     for way in ("aware", "mapped"):
         monkeypatch.setattr(caller, way, way == wanted)

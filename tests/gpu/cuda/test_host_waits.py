@@ -20,10 +20,8 @@ def counter_of_waits(comm, counters, monkeypatch):
     awaited, wait = set(), Work.wait
 
     def counted(work, timeout=None, block=False):
-        blocks = block or not (comm._caller.gates or comm.device_backend == "nccl")
-        if work.crossing is not None and (
-            blocks or work.crossing.host_driven and comm._engine.nccl
-        ):
+        blocks = block or not (comm.caller.gates or comm.device_backend == "nccl")
+        if work.crossing is not None and (blocks or work.crossing.host_driven and comm.engine.nccl):
             awaited.add((work.lane.name, work.place))
         wait(work, timeout, block)
 

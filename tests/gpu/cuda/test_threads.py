@@ -45,7 +45,7 @@ def contexts_in(monkeypatch, owner, method, thread):
 
 
 def test_the_engine_thread_has_the_ranks_context(comm, device, monkeypatch):
-    seen = contexts_in(monkeypatch, comm._engine.seat, "_drive", "mpitrain engine")
+    seen = contexts_in(monkeypatch, comm.engine.seat, "_drive", "mpitrain engine")
     work = comm.all_reduce(computed_late(device), async_op=True)
     found = seen.get(timeout=SECONDS)
     work.wait(block=True)

@@ -64,7 +64,7 @@ def exact_fma(*arrays):
 
 @pytest.fixture
 def first_use(monkeypatch):
-    monkeypatch.setattr(fused, "_usable", {})
+    monkeypatch.setattr(fused, "checked_kernels", {})
     monkeypatch.setattr(fused, "DEVICE_TYPE", "cpu")
 
 
@@ -148,7 +148,7 @@ def launches(first_use, monkeypatch, caplog):
     monkeypatch.setattr(native, "library", lambda: None)
     monkeypatch.setattr(fused, "launch", lambda name, *x: names.append(name) or launch(name, *x))
     yield names
-    assert all(fused._usable.values()), caplog.get_records("call")
+    assert all(fused.checked_kernels.values()), caplog.get_records("call")
 
 
 @each_dtype

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 @pytest.fixture
 def device(monkeypatch, comm):
-    monkeypatch.setattr(comm._caller, "aware", True)
+    monkeypatch.setattr(comm.caller, "aware", True)
     with a_device(monkeypatch, comm, FakeDevice(comm.rank)) as made:
         yield made
 
@@ -57,7 +57,7 @@ class NoFold(Held):
     "faulty, right", [(Undetected, True), (UndetectedNoProducer, False), (NoFold, False)]
 )
 def test_an_omitted_event_is_found(comm, monkeypatch, faulty, right):
-    monkeypatch.setattr(comm._caller, "aware", True)
+    monkeypatch.setattr(comm.caller, "aware", True)
     with a_device(monkeypatch, comm, faulty(comm.rank)) as device:
         x = on_device(torch.zeros(500))
         device.later(x, comm.rank + 1.0)

@@ -22,11 +22,11 @@ RECOMMENDED = ["int8", "lean_diloco", "lean_diloco, overlap"]
 def device(monkeypatch, comm):
     # A bucket on the CPU also holds the control values, so its chunks have other bounds. From three
     # ranks on, the order of a sum depends on its chunk, unless the order is fixed.
-    monkeypatch.setattr(comm._caller, "reproducible", comm.size > 2)
-    comm._caller._calls.clear()
+    monkeypatch.setattr(comm.caller, "reproducible", comm.size > 2)
+    comm.caller._calls.clear()
     made = fake_device.install(monkeypatch, FakeDevice(comm.rank))
     yield made
-    comm._caller._calls.clear()
+    comm.caller._calls.clear()
     made.close()
 
 

@@ -17,10 +17,10 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 @pytest.fixture
 def device(monkeypatch, comm):
-    library = getattr(comm._caller.engine.runner, "library", None)
+    library = getattr(comm.caller.engine.runner, "library", None)
     if library is None:
         pytest.skip("the gates are in the native part, which is not used here")
-    monkeypatch.setattr(comm._caller, "gates", library)
+    monkeypatch.setattr(comm.caller, "gates", library)
     with a_device(monkeypatch, comm, FakeDevice(comm.rank)) as made:
         yield made
 

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 @pytest.fixture
 def device(monkeypatch, comm):
-    monkeypatch.setattr(comm._caller, "mapped", True)
+    monkeypatch.setattr(comm.caller, "mapped", True)
     with a_device(monkeypatch, comm, FakeDevice(comm.rank)) as made:
         yield made
 
@@ -33,11 +33,14 @@ def test_it_leaves_the_bits_of_direct_in_host_memory(comm, device, dtype):
     work = comm.all_reduce(x, "mean", async_op=True)
     assert isinstance(work.crossing.device, Windows)
     work.wait()
-    slots, comm._verbs.slots = comm._verbs.slots, None  # by messages, which fold in that order
+    slots, comm.default_lane.slots = (
+        comm.default_lane.slots,
+        None,
+    )  # by messages, which fold in that order
     try:
         expected = comm.all_reduce(values, "mean", "direct")
     finally:
-        comm._verbs.slots = slots
+        comm.default_lane.slots = slots
     assert torch.equal(device.read(x), expected)
 
 
@@ -74,7 +77,7 @@ class NoRead(Held):
     "faulty, right", [(Undetected, True), (UndetectedNoProducer, False), (NoRead, False)]
 )
 def test_an_omitted_event_is_found(comm, monkeypatch, faulty, right):
-    monkeypatch.setattr(comm._caller, "mapped", True)
+    monkeypatch.setattr(comm.caller, "mapped", True)
     with a_device(monkeypatch, comm, faulty(comm.rank)) as device:
         x = on_device(torch.zeros(100))
         device.later(x, comm.rank + 1.0)

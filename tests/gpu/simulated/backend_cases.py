@@ -65,7 +65,7 @@ def tuned_transports_are_off_beside_nccl():
     with mock.patch.dict(os.environ, MPITRAIN_TABLE=str(path)):
         comm = mt.init(device_backend="nccl", debug=True, trace=str(FOLDER / "trace"))
     for group in comm, comm.split(0):
-        assert not (group._caller.aware or group._caller.mapped or group._caller.gates)
+        assert not (group.caller.aware or group.caller.mapped or group.caller.gates)
         assert group.all_reduce(ones(), algorithm="ring").tolist() == [SIZE] * 4
 
 
@@ -81,7 +81,7 @@ def host_staging_is_noted():
 def with_short_timeout():
     comm = mt.init(device_backend="nccl")
     comm.barrier()
-    comm._engine.timeout = 3.0  # not for the start, which a busy machine slows down
+    comm.engine.timeout = 3.0  # not for the start, which a busy machine slows down
     return comm, LIBRARY.stand_in_nccl_aborts()
 
 
@@ -108,7 +108,7 @@ def a_late_rank_is_named():
     comm, aborts = with_short_timeout()
     if RANK == 1:
         wait_until((FOLDER / "timed out").exists)
-        comm._engine.nccl.abort(Broken("the other ranks have given up"))
+        comm.engine.nccl.abort(Broken("the other ranks have given up"))
         return
     with pytest.raises(Timeout, match="not arrived: rank 1"):
         comm.all_reduce(ones())
@@ -124,7 +124,7 @@ def a_communicator_behind_a_stuck_one_is_aborted():
     with mock.patch.object(NcclCollectives, "all_reduce") if RANK == 1 else nullcontext():
         second.all_reduce(x)
         comm.all_reduce(y)
-    comm._engine.nccl.abort(Broken("rank 1 has launched nothing"))  # ends the process if it hangs
+    comm.engine.nccl.abort(Broken("rank 1 has launched nothing"))  # ends the process if it hangs
     torch.cuda.synchronize()
 
 

@@ -386,9 +386,9 @@ def install(monkeypatch, made=None):
 def a_device(monkeypatch, comm, made):
     """Let the verbs of `comm` meet the FakeDevice `made`, in segments of 512 bytes: many."""
     monkeypatch.setattr(staging, "SEGMENT", 512)
-    comm._caller._calls.clear()
+    comm.caller._calls.clear()
     yield install(monkeypatch, made)
-    comm._caller._calls.clear()
+    comm.caller._calls.clear()
     made.close()
 
 

@@ -98,7 +98,7 @@ def test_a_message_in_pieces_is_there_when_all_of_them_are(monkeypatch):
     mpi = SimpleNamespace(Get_attr=lambda _: 100)
     post = p2p.Messages(
         SimpleNamespace(
-            _engine=engine, _duplicate=lambda name: mpi, size=2, _name="world", _ranks=None, mpi=mpi
+            engine=engine, duplicate=lambda name: mpi, size=2, name="world", job_ranks=None, mpi=mpi
         ),
         "messages",
     )

@@ -113,7 +113,7 @@ def test_comparing_the_ranks_has_a_deadline(monkeypatch):
 def test_the_triton_kernels_must_work_on_every_rank(monkeypatch, usable, expected):
     keys = [(codec._kernels(), "cuda:0", torch.float32) for codec in (Int8(), Int1())]
     keys.append(("outer_step", (), "cuda:0"))
-    monkeypatch.setattr(fused, "_usable", dict(zip(keys, usable, strict=False)))
+    monkeypatch.setattr(fused, "checked_kernels", dict(zip(keys, usable, strict=False)))
     monkeypatch.setattr(training_trial, "find_spec", lambda name: True)
     comm = SimpleNamespace(device=torch.device("cuda"), all_gather_object=lambda own: [[], own])
     assert " ".join(training_trial.check_triton(comm)).startswith(expected)

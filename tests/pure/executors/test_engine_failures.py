@@ -205,7 +205,7 @@ def test_a_deadline_in_one_thread_leaves_its_cause_to_the_thread_that_drives():
     engine._lock.acquire()
     plan.gate.set()
     until(lambda: not runner.inside)
-    engine._break(Timeout("the other thread's"))
+    engine.fail_all(Timeout("the other thread's"))
     engine._lock.release()
     thread.join(PATIENCE)
     assert [type(error) for error in raised] == [Timeout]
@@ -217,7 +217,7 @@ def test_a_blocking_call_that_ends_after_another_threads_deadline_raises_its_cau
     plan = opened()
     runner.run = lambda *_: (
         engine._lock.acquire()
-        and (engine._break(Timeout("the other thread's")) or engine._lock.release())
+        and (engine.fail_all(Timeout("the other thread's")) or engine._lock.release())
     )
     operation = Operation(Work(engine, engine.lanes[0], "test"), plan)
     engine.run(engine.lanes[0], operation)
@@ -241,7 +241,7 @@ def test_an_exclusive_call_is_not_made_once_the_engine_has_broken():
 
     def fail():
         with engine._lock:
-            engine._break(Timeout("too late"))
+            engine.fail_all(Timeout("too late"))
             engine.seat.driver = None
 
     threading.Timer(0.1, fail).start()

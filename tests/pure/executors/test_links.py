@@ -75,11 +75,11 @@ def test_links_are_asked_only_between_nodes_of_which_no_table_tells(
     measured = inter and SimpleNamespace(machine=Machine(DEFAULT.intra, inter, 0.0))
     comm = SimpleNamespace(
         node_count=count,
-        _measured=measured,
-        _engine=SimpleNamespace(),
-        _setup=None,
+        measured=measured,
+        engine=SimpleNamespace(),
+        setup_lane=None,
         rank=0,
         nodes=(0, 1),
     )
     world._cut(comm)
-    assert comm._engine.piece == piece
+    assert comm.engine.piece == piece

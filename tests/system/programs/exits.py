@@ -47,7 +47,7 @@ elif how == "interrupt":
     if comm.rank == 0:
 
         def interrupt():
-            while not comm._verbs.active:
+            while not comm.default_lane.active:
                 time.sleep(0.001)
             os.kill(os.getpid(), signal.SIGINT)
 

@@ -25,7 +25,7 @@ mapped = comm.empty(count).numpy() if fault.endswith("-mapped") else None
 fault = fault.removesuffix("-mapped")
 algorithm = sys.argv[3] if len(sys.argv) > 3 else "auto"
 ones = np.ones(count, np.float32)
-page = comm._engine.witness._page.path
+page = comm.engine.witness._page.path
 
 for step in range(10**9 if fault == "none" else 300):  # none: until somebody kills it
     if step == 20 and comm.rank == 1:

@@ -31,7 +31,7 @@ if comm.rank == 0:
         signal.setitimer(signal.ITIMER_REAL, 0.3)
         work.wait()
 comm.mpi.Barrier()
-assert (work.result() == comm.size**2).all() and comm._verbs.slots[0].in_place == 2
+assert (work.result() == comm.size**2).all() and comm.default_lane.slots[0].in_place == 2
 
 work = start_and_pause()
 if comm.rank == 0:

@@ -25,12 +25,12 @@ comm = mt.init(timeout=120)
 comm.barrier()
 
 if case == "announce":
-    comm._engine.timeout = 4
+    comm.engine.timeout = 4
     if comm.rank == comm.size - 1:
         with comm.announce("reading the data"):
             time.sleep(10)
 elif case == "stop":  # the whole node that would analyse
-    comm._engine.timeout = 6
+    comm.engine.timeout = 6
     if comm.rank < 2:
         os.kill(os.getpid(), signal.SIGSTOP)
 elif case == "deadlock" and comm.rank == 3:
@@ -39,7 +39,7 @@ elif case == "signal":
     signal.signal(signal.SIGUSR1, lambda *_: (print("got it"), sys.exit()))
     thread = next(one for one in threading.enumerate() if one.name == "mpitrain signals")
     thread._target.__self__._reader = RequestReader(run_dir, me.rank, 0.25)  # on this node
-    comm._engine.witness.monitor.nodes = 1000  # other nodes than the first poll too rarely
+    comm.engine.witness.monitor.nodes = 1000  # other nodes than the first poll too rarely
     print("running")
     while True:
         time.sleep(0.01)
