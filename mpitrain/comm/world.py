@@ -414,7 +414,8 @@ def _cut(world):
         world.engine.piece = piece_on(inter.beta)
     else:
         world.engine.piece = links.find_piece(world.engine, world.setup_lane, world.rank,
-                                              world.nodes, lambda values: world.all_reduce(values, "max"))
+                                              world.nodes,
+                                              lambda values: world.all_reduce(values, "max"))
 
 
 def _check_transport(world):

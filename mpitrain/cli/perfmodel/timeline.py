@@ -71,7 +71,7 @@ class Part(NamedTuple):
     nbytes: int
 
 
-class Message(NamedTuple):
+class BucketMessage(NamedTuple):
     collective: str
     bucket: int  # a deferred schedule has one more, for the flags
     transfer: Transfer
@@ -83,7 +83,7 @@ class Timeline(NamedTuple):
     seconds: float
     buckets: int
     layer_times: list[tuple[float, float]]  # of backward, then of the next forward
-    messages: list[Message]  # in the order in which they were sent
+    messages: list[BucketMessage]  # in the order in which they were sent
 
 
 def simulate_step(
@@ -101,11 +101,11 @@ def simulate_step(
     parts = _parts(profile, schedule, ends)
     launcher = _launcher(profile, schedule, cost, ends, parts)
     reduction = "reduce_scatter" if schedule == "dear" else "all_reduce"
-    messages: list[Message] = []
+    messages: list[BucketMessage] = []
 
     def send(collective: str, part: Part) -> None:
         message = MessageCost(cost(collective, part.nbytes), cpu_cost(collective, part.nbytes))
-        messages.append(Message(collective, part.bucket, thread.clock.all_reduce(message)))
+        messages.append(BucketMessage(collective, part.bucket, thread.clock.all_reduce(message)))
 
     for bucket, _ in enumerate(thread.backward(profile, ends)):
         for index in launcher.full(bucket):
@@ -149,7 +149,7 @@ def _launcher(
 
 
 def _forward(
-    thread: TrainingThread, profile: Profile, ends: Ends, messages: Sequence[Message]
+    thread: TrainingThread, profile: Profile, ends: Ends, messages: Sequence[BucketMessage]
 ) -> None:
     """Run the next forward. Each layer first waits for the last message of its bucket."""
     last_transfer = {message.bucket: message.transfer for message in messages}
