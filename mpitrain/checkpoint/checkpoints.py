@@ -9,15 +9,8 @@ from functools import partial
 from mpitrain import trace
 from mpitrain.checkpoint import inexact, ranks
 from mpitrain.checkpoint.agree import on_all, on_root
-from mpitrain.checkpoint.contents import (
-    arguments,
-    divided,
-    dtensors,
-    hyperparameters,
-    methods,
-    streams,
-    trained,
-)
+from mpitrain.checkpoint.contents import arguments, divided, dtensors, methods, streams, trained
+from mpitrain.checkpoint.contents.hyperparameters import Hyperparameters
 from mpitrain.checkpoint.contents.save_check import find_refusals, watch_optimizers
 from mpitrain.checkpoint.contents.training_state import TrainingState
 from mpitrain.checkpoint.format.layout import file_name
@@ -598,13 +591,13 @@ class Checkpoints:
     def _apply(self, index, parts, keep_settings):
         """Load the checkpoint, if there is one, and compare its settings with the program's."""
         with self._comm.announce("a checkpoint"):
-            settings = hyperparameters.settings_of(parts)
+            settings = Hyperparameters(parts["optimizer"], [parts["scheduler"]], parts["state"])
         records = None
         if index is not None:
             records = load_parts(self._comm, index, parts, self._streams, self._dropped)
             self._gather_pieces(parts)
         with self._comm.announce("a checkpoint"):
-            hyperparameters.resolve(settings, records, keep_settings, warns=self._comm.rank == 0)
+            settings.resolve(records, keep_settings, warns=self._comm.rank == 0)
 
     def _note_load(self, index, details, parts, verified, is_newest):
         """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""

@@ -14,7 +14,7 @@ import numpy
 import torch
 from torch.utils import data
 
-from mpitrain.checkpoint.settings import SKETCH, attribute
+from mpitrain.checkpoint.setting_values import SKETCH, attribute
 
 ROWS = 1024  # of a table, at most
 ELEMENTS = 2**20  # of a table, at most

@@ -1,26 +1,21 @@
-"""The record of an experiment, by which both adapters judge whether a checkpoint is of this run.
+"""Judges for both adapters whether a checkpoint is of this experiment.
 
-A record is {"values": {name: JSON, see `settings`}, "ranks": their number}. It holds no sample:
-reading one could open a file that the loader's workers would then share. `settings` says
-which values have changed, and each setting's `Policy` says what follows from that.
+An `Experiment` collects the settings of this start in a `settings.Record`. A checkpoint stores
+{"values": {name: JSON}, "ranks": their number}. That holds no sample: reading one could open a file
+that the loader's workers would then share.
 
-The file `_restart.json` beside a finished run tells whether a later start is an automatic restart
-of the program that finished it. It holds {"requeued": true} if a later stage has stopped for a
-requeue, and otherwise the restart counts and the command line of that program.
+Older pickles of a Lightning strategy look for `Policy`, `Refused` and `OnResume` in this module.
 """
 
 from __future__ import annotations
 
-import enum
+import copy
 import json
 import os
-import re
-import sys
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy
 import torch
@@ -28,75 +23,32 @@ from torch.utils import data
 
 from mpitrain.checkpoint.contents import hyperparameters
 from mpitrain.checkpoint.data_sketch import sketch_data
-from mpitrain.checkpoint.settings import (
-    CONCEALED,
-    NO_RECORD,
-    UNSET,
-    Difference,
-    SettingVerdict,
+from mpitrain.checkpoint.finished_runs import count_results, is_restart
+from mpitrain.checkpoint.setting_values import (
+    COMMAND_LINE,
     attribute,
-    conceal,
-    differences,
-    digest,
+    command_line,
+    hex_digest,
     options_of,
-    plain,
+)
+from mpitrain.checkpoint.settings import (
+    UNSET,
+    Comparison,
+    Difference,
+    OnResume,
+    Policy,
+    Record,
+    Refused,
     summarize,
 )
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.runtime import launch
-from mpitrain.utils import filesystem
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.refusals import refuse
 from mpitrain.utils.user_code import warn
 
 LOG = get_logger(__name__)
-RESTART = "_restart.json"  # Trainer does not upload a file of this name
-COMMAND_LINE = "the command line"  # the names of its options end with this
-OPTION_NAME = re.compile(r"[a-z_]+\d{0,2}")  # a key that a message may show, unless it is new
 DATA_VALUES = "the content of "  # how the names of a dataset's sketches begin
 INDEX_LISTS = (list, tuple, range, numpy.ndarray, torch.Tensor)
-_results: Counter[str] = Counter()  # calls of `train` or `fit` that have returned, by directory
-
-
-class Refused(enum.Enum):
-    """Whether a finished run refuses a change, because its model is not what the program trains."""
-
-    ALWAYS = enum.auto()
-    IF_FLOAT = enum.auto()  # among a program's own values, those are rates, weights or thresholds
-    NEVER = enum.auto()
-
-
-class OnResume(enum.Enum):
-    """What becomes of a change if training continues."""
-
-    APPLIES = enum.auto()
-    REAPPLIED = enum.auto()  # the load overrides it, and `apply_edits` undoes that
-    MIXES = enum.auto()  # refused, unless a checkpoint is named: it is other data or another model
-    REFUSED = enum.auto()  # unless the program has named a checkpoint of another directory
-
-
-class Policy(NamedTuple):
-    """What follows if a setting has changed."""
-
-    refused: Refused = Refused.NEVER
-    on_resume: OnResume = OnResume.APPLIES
-    scales: bool = False  # it may follow the number of ranks, and is then not refused
-    per_rank: bool = False  # it describes one rank, so it is unknown on another number of ranks
-    private: bool = False  # it may hold a secret, so its text is recorded as digests
-
-
-class Change(NamedTuple):
-    """A known difference from the saved run."""
-
-    text: str
-    is_refused: bool = False  # by a finished run
-    on_resume: OnResume = OnResume.APPLIES
-    setting: str = ""
-    follows_ranks: bool = False  # the number of ranks has changed too, which may be the reason
-    is_of_dataset: bool = False
-
-    def __str__(self) -> str:
-        return self.text
 
 
 def check_name(experiment: Any) -> str:
@@ -110,60 +62,15 @@ def check_name(experiment: Any) -> str:
     return json.dumps(value, sort_keys=True)
 
 
-def note_result(directory: Any, writes: bool = True) -> None:
-    """Record that the run in `directory` has returned its result. One rank `writes`."""
-    directory = os.path.realpath(directory)
-    _results[directory] += 1
-    if writes:
-        counts = launch.restart_counts()
-        _write_restart(directory, counts and {"counts": counts, "command": command_line()})
-
-
-def note_requeue(writes: bool) -> None:
-    """Record in each run that this program has finished that it exits to be started again."""
-    for directory in _results if writes else ():
-        _write_restart(directory, {"requeued": True})
-    _results.clear()
-
-
-def _write_restart(directory: str, content: Mapping[str, Any]) -> None:
-    if launch.is_measuring():
-        return
-    path = Path(directory, RESTART)
-    with suppress(OSError):  # without the file, a restart is judged like any other start
-        path.unlink(missing_ok=True)
-        if content and _results[directory] == 1:  # else the first call would get the last's result
-            filesystem.replace_file(path, json.dumps(content).encode())
-
-
-def is_restart(directory: Any) -> bool:
-    """Return whether this is an automatic restart of the program that finished the run there."""
-    path = Path(directory, RESTART)
-    try:
-        filesystem.revalidate(path)
-        old = json.loads(filesystem.read_file(path))
-    except (OSError, ValueError):
-        return False
-    if old.get("command") != command_line():
-        return bool(old.get("requeued"))
-    return launch.is_restart_of(old["counts"])
-
-
-def count_results(directory: Any) -> int:
-    """Return how many runs in `directory` this process has finished."""
-    return _results[os.path.realpath(directory)]
-
-
 class Experiment:
     """The settings of this start. `name` is the program's `experiment`. Local."""
 
     def __init__(self, name: Any, model: torch.nn.Module, ranks: int) -> None:
-        self.record: dict[str, Any] = {"values": {}, "ranks": ranks}
-        self._policies: dict[str, Policy] = {}
-        self._keys: dict[str, str] = {}  # of the dicts in private settings, by their digests
+        self._settings = Record()
+        self.record: dict[str, Any] = {"values": self._settings.values, "ranks": ranks}
         self.add({"experiment": check_name(name)}, Refused.ALWAYS, OnResume.REFUSED)
         trains = bytes(param.requires_grad for param in model.parameters())
-        summary = f"{sum(trains)} of {len(trains)} (digest {digest(trains)})"
+        summary = f"{sum(trains)} of {len(trains)} (digest {hex_digest(trains)})"
         self.add({"the set of trainable parameters": summary}, Refused.ALWAYS)
         self.add(_describe_layers(model), Refused.ALWAYS)
         self.add(command_line())
@@ -179,9 +86,7 @@ class Experiment:
         private: bool = False,
     ) -> None:
         """Add settings. The other arguments are their `Policy`."""
-        for name, value in plain(values).items():
-            self.record["values"][name] = conceal(value, self._keys) if private else value
-            self._policies[name] = Policy(refused, on_resume, scales, per_rank, private)
+        self._settings.add(values, Policy(refused, on_resume, scales, per_rank, private))
 
     def add_optimizers(self, optimizers: Sequence[Any], ignore: tuple[str, ...] = ()) -> None:
         """Add their classes and options, except the options that are named in `ignore`."""
@@ -224,93 +129,73 @@ class Experiment:
             restarted: Whether this is an automatic restart of the job that saved the checkpoint.
             excess: How a finished run is longer than this start asks for.
         """
-        changes = self._find_changes(saved, logs=True)
+        changes, unknown = self._compare(saved)
+        for difference in changes + unknown:
+            LOG.info("compared with the checkpoint, %s", difference)
+
         path, directory = str(path), os.path.realpath(directory)
         advice = f"for a new experiment, {remedy}"
         is_own = automatic or Path(os.path.realpath(path)).is_relative_to(directory)
-        if is_own and any(change.on_resume is OnResume.REFUSED for change in changes):
+        if is_own and _select(changes, OnResume.REFUSED):
             raise Mismatch(f"{path!r} is of another experiment: {summarize(changes)}; {advice}")
         if finished:
-            changes = [*(Change(text, is_refused=True) for text in excess), *changes]
-            _judge_finished(changes, path, directory, advice, restarted or is_restart(directory))
+            restarted = restarted or is_restart(directory)
+            _judge_finished(changes, excess, path, directory, advice, restarted)
         elif automatic:
             _judge_unfinished(changes, path, advice, restarted)
 
     def is_other_in_sweep(self, saved: Any) -> bool:
         """Return whether the record `saved` is of another command, with other training settings."""
-        changes = [x for x in self._find_changes(saved) if not x.setting.startswith(DATA_VALUES)]
+        changes = [x for x in self._compare(saved).changed if not x.setting.startswith(DATA_VALUES)]
         is_other_command = any(change.setting.endswith(COMMAND_LINE) for change in changes)
         return is_other_command and any(change.is_refused for change in changes)
 
     def find_edits(self, saved: Any) -> list[str]:
         """Return how the program's optimizers and schedulers differ from the record `saved`."""
-        return [x.text for x in self._find_changes(saved) if x.on_resume is OnResume.REAPPLIED]
+        return [str(edit) for edit in _select(self._compare(saved).changed, OnResume.REAPPLIED)]
 
-    def _find_changes(self, saved: Any, logs: bool = False) -> list[Change]:
-        """Return what is known to have changed. `logs` lists that, and the unknown."""
+    def _compare(self, saved: Any) -> Comparison:
+        """Compare with the record of any release, or with None."""
         saved = saved or {"values": {}, "ranks": None}
-        recorded, current = _recorded_values(saved), self.record["values"]
-        is_resized = saved["ranks"] != self.record["ranks"]
+        recorded, settings = _recorded_values(saved), self._settings
         if COMMAND_LINE in recorded:  # it is recorded whole, so a missing option was not given
-            options = {name: UNSET for name in recorded | current if name.endswith(COMMAND_LINE)}
-            recorded, current = options | recorded, options | current
-        changes = []
-        for name, value in current.items():
-            policy, old = self._policies.get(name, Policy()), recorded.get(name, NO_RECORD)
-            if is_resized and policy.per_rank:
-                old = NO_RECORD
-            if policy.private:
-                old = conceal(old)  # older releases have recorded the text itself
-            follows_ranks = is_resized and policy.scales
-            for difference in differences(old, value, name):
-                text = self._describe(difference)
-                if logs:
-                    LOG.info("compared with the checkpoint, %s", text)
-                if difference.verdict is SettingVerdict.CHANGED:
-                    is_refused = _is_refused(difference, policy.refused) and not follows_ranks
-                    kind = policy.on_resume, name, follows_ranks, policy.per_rank
-                    changes.append(Change(text, is_refused, *kind))
-        return changes
-
-    def _describe(self, difference: Difference) -> str:
-        """Show the keys that look like names of options, if both starts have them."""
-
-        def reveal(found: re.Match[str]) -> str:
-            key = self._keys.get(found[0], "")
-            is_last = found.end() == len(difference.name)
-            is_new = is_last and difference.recorded == UNSET
-            return key if OPTION_NAME.fullmatch(key) and not is_new else found[0]
-
-        return str(difference._replace(name=CONCEALED.sub(reveal, difference.name)))
+            added = _lacking_options(recorded, of=settings.values)
+            dropped = _lacking_options(settings.values, of=recorded)
+            recorded |= added
+            settings = copy.deepcopy(settings)
+            settings.add(dropped, Policy())
+        return settings.compare(recorded, is_resized=saved["ranks"] != self.record["ranks"])
 
 
-def _is_refused(difference: Difference, refused: Refused) -> bool:
-    if refused is not Refused.IF_FLOAT:
-        return refused is Refused.ALWAYS
-    kinds = {type(difference.recorded), type(difference.current)}
-    return float in kinds and kinds <= {float, int}
+def _lacking_options(values: Mapping[str, Any], of: Mapping[str, Any]) -> dict[str, str]:
+    """Return as UNSET the options `of` another command line that `values` lack."""
+    return {name: UNSET for name in of if name.endswith(COMMAND_LINE) and name not in values}
 
 
-def _judge_unfinished(changes: list[Change], path: str, advice: str, restarted: bool) -> None:
+def _select(changes: list[Difference], on_resume: OnResume) -> list[Difference]:
+    return [change for change in changes if change.policy.on_resume is on_resume]
+
+
+def _judge_unfinished(changes: list[Difference], path: str, advice: str, restarted: bool) -> None:
     """Refuse other data or another model.
 
     A job of another size continues. So does a restart on the same dataset, because its other
     settings may hold the job's scratch folder.
     """
-    mixed = [change for change in changes if change.on_resume is OnResume.MIXES]
-    if not restarted and any(not change.follows_ranks for change in mixed):
+    mixed = _select(changes, OnResume.MIXES)
+    if not restarted and any(not change.follows_size for change in mixed):
         raise Mismatch(
             f"{path!r} is of a run with other data or another model: {summarize(mixed)}. Undo "
             f"the change, or name that checkpoint to continue from it anyway; {advice}"
         )
-    if of_dataset := [change for change in mixed if change.is_of_dataset]:
+    if of_dataset := [change for change in mixed if change.policy.per_rank]:
         refuse(
             "different_data",
             f"this restart has other data than {path!r}: {summarize(of_dataset)}. Build the same "
             "dataset in every start, with a seed for any random split",
             Mismatch,
         )
-    if mixed := [change for change in mixed if not change.is_of_dataset]:
+    if mixed := [change for change in mixed if not change.policy.per_rank]:
         warn(
             f"resuming from {path!r}, although {summarize(mixed)}. The checkpoint's weights and "
             f"data position apply; {advice}"
@@ -318,52 +203,30 @@ def _judge_unfinished(changes: list[Change], path: str, advice: str, restarted: 
 
 
 def _judge_finished(
-    changes: list[Change], path: str, directory: str, advice: str, restarted: bool
+    changes: list[Difference],
+    excess: Sequence[str],
+    path: str,
+    directory: str,
+    advice: str,
+    restarted: bool,
 ) -> None:
     """Refuse or warn of changes, because this start returns the old model."""
-    refused = [change for change in changes if change.is_refused]
+    refused = [*excess, *(change for change in changes if change.is_refused)]
     minor = [change for change in changes if not change.is_refused]
-    changes = refused if restarted else refused + minor  # those may hold the job's scratch folder
+    shown = refused if restarted else [*refused, *minor]  # those may hold the job's scratch folder
     ending = f"That run has ended, so nothing is trained; {advice}"
-    text = f"{path!r} may be of another experiment: {summarize(changes)}. {ending}"
+    text = f"{path!r} may be of another experiment: {summarize(shown)}. {ending}"
     if refused and not restarted:
         raise Mismatch(text)
-    if _results[directory]:
+    if count_results(directory):
         fact = f"this process has already finished the run of {path!r}"
         refuse(
             "finished_run",
             f"{fact}, and each experiment needs its own directory. {ending}",
             Mismatch,
         )
-    if changes:
+    if shown:
         warn(text)
-
-
-def optimizer_parts(optimizers: Sequence[Any], schedulers: Sequence[Any]) -> dict[str, Any]:
-    """Return these as the `parts` that `hyperparameters` takes."""
-    first, *others = schedulers or [None]
-    state = {f"scheduler[{number}]": each for number, each in enumerate(others, 1)}
-    return {"optimizer": list(optimizers), "scheduler": first, "state": state}
-
-
-def remember_settings(parts: Mapping[str, Any]) -> None:
-    """Note the settings with which a run begins, for `hyperparameters.record`."""
-    hyperparameters.resolve(hyperparameters.settings_of(parts), None, False, False)
-
-
-def apply_edits(
-    before: list[hyperparameters.Settings], records: Any, is_edited: bool, warns: bool
-) -> None:
-    """Give the loaded optimizers and schedulers the settings that the user has edited. Local.
-
-    Args:
-        before: Their `hyperparameters.settings_of`, from before the load.
-        records: The checkpoint's `hyperparameters.record`; None if it has none.
-        is_edited: Whether `Experiment.find_edits` has found any. Without `records`, that is the
-            only proof.
-    """
-    keep = True if records is None and is_edited else None
-    hyperparameters.resolve(before, records or {}, keep, warns)
 
 
 def _describe_layers(model: torch.nn.Module) -> dict[str, Any]:
@@ -411,21 +274,6 @@ def _indices(part: Any) -> Iterator[Any]:
     elif kind is data.ConcatDataset:
         for dataset in part.datasets:
             yield from _indices(dataset)
-
-
-def command_line() -> dict[str, Any]:
-    """Return the words of the command line by the option that they follow."""
-    found: dict[str, Any] = {}
-    words = found[COMMAND_LINE] = []
-    for word in [*map(os.path.basename, sys.argv[:1]), *sys.argv[1:]]:
-        if option := re.match(r"--[\w.-]+$|-[a-zA-Z]$|[\w.+/-]+=(?=[^=])", word):
-            words = found.setdefault(f"{option[0].rstrip('=')} on {COMMAND_LINE}", [])
-            word = word[option.end() :]
-        if re.fullmatch(r"[\d.e+-]+", word):
-            words.append(word)
-        elif word:  # it may be a password or a token, and checkpoints get published
-            words.append(f"text #{digest(os.fsencode(word))[:6]}")
-    return {name: " ".join(words) or "(given)" for name, words in found.items()}
 
 
 def _recorded_values(saved: Any) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Relates a start to the checkpoint that it loads: its experiment, its end and its best model.
 
 Each setting of the experiment says when a finished run refuses a change of it; see `Refused` and
-`Policy` in `checkpoint.experiment`.
+`Policy` in `checkpoint.settings`.
 """
 
 from __future__ import annotations
@@ -14,16 +14,11 @@ from weakref import WeakKeyDictionary
 
 from torch.utils import data
 
-from mpitrain.checkpoint.experiment import (
-    INDEX_LISTS,
-    Experiment,
-    Refused,
-    check_name,
-    command_line,
-    count_results,
-    optimizer_parts,
-)
-from mpitrain.checkpoint.settings import attribute, conceal, digest, plain
+from mpitrain.checkpoint.contents.hyperparameters import Hyperparameters
+from mpitrain.checkpoint.experiment import INDEX_LISTS, Experiment, check_name
+from mpitrain.checkpoint.finished_runs import count_results
+from mpitrain.checkpoint.setting_values import attribute, command_line, conceal, hex_digest, plain
+from mpitrain.checkpoint.settings import Refused
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.optim.options import resolve_method
@@ -109,7 +104,7 @@ def identify_program(trainer: Any, module: Any, datamodule: Any) -> list[str]:
     call = count_results(trainer.default_root_dir), check_name(trainer.strategy.experiment)
     essentials = [command_line(), call, list(_numbers(hparams))]
     parts = essentials, [hparams, names]
-    return [digest(json.dumps(part, sort_keys=True).encode()) for part in parts]
+    return [hex_digest(json.dumps(part, sort_keys=True).encode()) for part in parts]
 
 
 def _numbers(value: Any) -> Iterator[Any]:
@@ -139,9 +134,8 @@ def schedulers(trainer: Any) -> list[Any]:
     return [config.scheduler for config in trainer.lr_scheduler_configs]
 
 
-def parts_of(trainer: Any) -> dict[str, Any]:
-    """Return the optimizers and schedulers, for `hyperparameters`."""
-    return optimizer_parts(trainer.optimizers, schedulers(trainer))
+def hyperparameters(trainer: Any) -> Hyperparameters:
+    return Hyperparameters(list(trainer.optimizers), schedulers(trainer))
 
 
 def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None:

@@ -41,14 +41,10 @@ import torch.distributed as dist
 from mpitrain import config, trace
 from mpitrain.checkpoint.adapter_nan import diverged, find_nan
 from mpitrain.checkpoint.agree import described
-from mpitrain.checkpoint.contents import hyperparameters, modules, rng
-from mpitrain.checkpoint.experiment import (
-    apply_edits,
-    check_name,
-    note_requeue,
-    note_result,
-    remember_settings,
-)
+from mpitrain.checkpoint.contents import modules, rng
+from mpitrain.checkpoint.contents.hyperparameters import Hyperparameters
+from mpitrain.checkpoint.experiment import check_name
+from mpitrain.checkpoint.finished_runs import note_requeue, note_result
 from mpitrain.checkpoint.settings import summarize
 from mpitrain.checkpoint.storage import aside, fence
 from mpitrain.comm.stopping import begin_training
@@ -218,7 +214,7 @@ class MPITrainStrategy(DDPStrategy):
         self._settings: Any = None  # the `Experiment` of this `fit`
         self._newest: str | None = None  # what `last_checkpoint` has returned
         self._choice = Choice()
-        self._before_load: list[hyperparameters.Settings] = []  # until edits are applied
+        self._before_load: Hyperparameters | None = None  # until edits are applied
         self._searches_rate = False  # noted before a resume removes the callback that does
         self._limits: dict[str, Any] = {}  # the settings that can end this `fit`
         self._accumulation = 1  # before hooks change it
@@ -383,7 +379,7 @@ class MPITrainStrategy(DDPStrategy):
         if self._files is not None:
             self._files.release()
         self._loaded = {}
-        self._before_load = []
+        self._before_load = None
         self._trained = {}
         super().teardown()
 
@@ -475,7 +471,7 @@ class MPITrainStrategy(DDPStrategy):
         method_state = entry.pop("method", None)
         if self._resumes:
             self._restore_loop(entry)
-            self._before_load = hyperparameters.settings_of(restart.parts_of(self._trainer))
+            self._before_load = restart.hyperparameters(self._trainer)
         super().load_optimizer_state_dict(checkpoint)
         if method_state is not None:
             self._load_method_state(method_state)
@@ -559,20 +555,21 @@ class MPITrainStrategy(DDPStrategy):
         Hooks may replace an optimizer, whose first values then prove nothing. So it takes a change
         in what `configure_optimizers` has returned at the two starts.
         """
-        before, self._before_load = self._before_load, []
-        edits = self._settings.find_edits(self._loaded.get("experiment")) if before else []
+        before, self._before_load = self._before_load, None
+        if before is None:
+            restart.hyperparameters(self._trainer).remember()
+            return
+        edits = self._settings.find_edits(self._loaded.get("experiment"))
         if edits and self._searches_rate:
             rank_zero_warn(
                 f"{summarize(edits)}, but a run whose rate was searched keeps its saved settings; "
                 "assign the new ones in on_train_start"
             )
         elif edits:
-            apply_edits(before, self._loaded.get("settings"), True, warns=self.is_global_zero)
+            before.apply_edits(self._loaded.get("settings"), True, warns=self.is_global_zero)
             rank_zero_info(f"mpitrain: continuing with edited settings: {summarize(edits)}")
-        elif before:
-            hyperparameters.resolve(before, self._loaded.get("settings") or {}, False, False)
         else:
-            remember_settings(restart.parts_of(self._trainer))
+            before.resolve(self._loaded.get("settings") or {}, keep=False, warns=False)
 
     def on_train_start(self) -> None:
         """Start the monitor, and complete a resume."""
@@ -852,7 +849,7 @@ class MPITrainStrategy(DDPStrategy):
             "generators": generators,
             "accumulation": accumulation if accumulation != self._accumulation else None,
             "experiment": None if self._settings is None else self._settings.record,
-            "settings": hyperparameters.record(restart.parts_of(trainer)),
+            "settings": restart.hyperparameters(trainer).record(),
             "max_steps": trainer.max_steps,
             "stopped_by": restart.limits_of_stop(trainer, self._limits, self._stop_is_final),
             "trained": self._trained,

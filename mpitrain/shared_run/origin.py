@@ -4,7 +4,7 @@ import os
 from typing import Any
 
 from mpitrain.checkpoint.load import newest_sound
-from mpitrain.checkpoint.settings import differences
+from mpitrain.checkpoint.settings import Record
 from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.comm.alone import Alone
 from mpitrain.errors import Mismatch, UsageError
@@ -27,19 +27,19 @@ def check(store: Store, own: str | None, of_run: str | None) -> None:
         )
 
 
-def load(
-    path: str, weights: Weights, optimizer: Any, settings: dict[str, Any]
-) -> tuple[int, list[Range]]:
+def load(path: str, weights: Weights, optimizer: Any, job: Record) -> tuple[int, list[Range]]:
     """Load a checkpoint, or a directory's newest. Return its samples, and the data to skip."""
     path, groups = _find(path), [dict(group) for group in optimizer.param_groups]
     record, store = weights.load(path, of_other_run=True), Store(os.path.dirname(path))
-    if record["samples"] >= settings["samples"]:
+    samples = job.values["samples"]
+    if record["samples"] >= samples:
         raise UsageError(
-            f"samples={settings['samples']} includes the {record['samples']} that {path} has "
+            f"samples={samples} includes the {record['samples']} that {path} has "
             "trained on: give more"
         )
     old = record.get("settings") or store.read(SETTINGS) or {}
-    changed = {key for key, own in settings.items() if any(differences(old.get(key), own, key))}
+    changes, unknown = job.compare(old)
+    changed = {each.setting for each in changes + unknown}  # of both, this job's value applies
     for group, own in zip(optimizer.param_groups, groups, strict=True):
         group.update({key: value for key, value in own.items() if f"optimizer.{key}" in changed})
     trained = blocks.trained(store, record["round"], record)

@@ -51,8 +51,9 @@ class SharedRounds(Rounds):
         self._run, self._comm, self._method = run, tools.comm, options["synchronizer"]
         self._learner = Learner(tools, model, options["compressor"])
         self._member: Member  # on rank 0, once it has joined
-        self._settings = {"experiment": run._experiment, "samples": run.samples}
-        self._settings |= settings.of_training(self._learner, tools.optimizer, options)
+        self._settings = settings.describe_training(
+            run._experiment, run.samples, self._learner, tools.optimizer, options
+        )
         self._optimizer, self._store = tools.optimizer, Store(run.directory)
         self.active = False  # between joining and leaving
         self._has_entered = False
@@ -191,15 +192,16 @@ class SharedRounds(Rounds):
             job = re.sub(r"\W", "-", f"{place.partition('.')[0]}-{os.urandom(4).hex()}")
             self._weights = Weights(self._learner, self._method)
             self._member = Member(store, self._weights, job, run.samples, run.save_every)
-        member, own = self._member, self._settings | settings.of_data(sampler)
+        member, own = self._member, self._settings
+        settings.add_data(own, sampler)
         member.keep_every, member.defers_saves = run.keep_every, defers_saves
         if run.start_from and store.is_new():
             inherited = origin.load(run.start_from, self._weights, self._optimizer, own)
             member.samples, member.trained = inherited
         start = run.start_from and os.path.relpath(run.start_from, os.path.realpath(store.path))
-        agreed = member.agree_on(own | {origin.KEY: start})
+        agreed = member.agree_on(own.values | {origin.KEY: start})
         origin.check(store, start, agreed.get(origin.KEY))
-        settings.compare(agreed, own, run.directory)
+        settings.check_joining(own, agreed, run.directory)
         return member.job
 
     @contextmanager

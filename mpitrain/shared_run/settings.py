@@ -1,15 +1,10 @@
-"""Records what all jobs of a shared run must have in common."""
+"""Lists what all jobs of a shared run must have in common, and checks a job that joins."""
 
+from collections.abc import Mapping
 from typing import Any
 
-from mpitrain.checkpoint.settings import (
-    NO_RECORD,
-    SettingVerdict,
-    differences,
-    options_of,
-    plain,
-    summarize,
-)
+from mpitrain.checkpoint.setting_values import options_of
+from mpitrain.checkpoint.settings import Policy, Record, Refused, summarize
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.shared_run.learner import Learner
@@ -18,45 +13,51 @@ from mpitrain.utils.optimizer_list import members_of
 from mpitrain.utils.torch_compat import unwrapped_name
 
 LOG = get_logger(__name__)
-BATCH = "global batch"
+BATCH = "global batch"  # the size of a job
+RATE = "optimizer.lr"
 ORDER = "length", "seed", "shuffle", "order", "weights", "chunks"  # of `Sampler.state_dict`
+COMMON = Policy(Refused.ALWAYS)
+FOLLOWS_BATCH = Policy(Refused.ALWAYS, scales=True)
 
 
-def of_training(learner: Learner, optimizer: Any, options: dict[str, Any]) -> dict[str, Any]:
+def describe_training(
+    experiment: str, samples: int, learner: Learner, optimizer: Any, options: Mapping[str, Any]
+) -> Record:
+    """Return a job's settings, except those of its data. `options` hold its method."""
     synchronizer, optimizers = options["synchronizer"], members_of(optimizer)
     fields = {name: x for name, x in vars(synchronizer).items() if name != "between"}
-    return {
-        "format": 1,
-        "synchronizer": {type(synchronizer).__name__: plain(fields)},
-        "compressor": plain(options["compressor"]),
+    method = {
+        "synchronizer": {type(synchronizer).__name__: fields},
+        "compressor": options["compressor"],
         "optimizer": [type(each).__name__ for each in optimizers],
-        **options_of(optimizers),
-        "model": {
-            name: layout + ", trained" * (name in learner.trained)
-            for name, layout in learner.layout.items()
-        },
     }
+    model = {
+        name: f"{layout}, trained" if name in learner.trained else layout
+        for name, layout in learner.layout.items()
+    }
+    job = Record()
+    job.add({"experiment": experiment, "samples": samples, "format": 1, **method}, COMMON)
+    for name, values in options_of(optimizers).items():
+        job.add({name: values}, FOLLOWS_BATCH if name == RATE else COMMON)
+    job.add({"model": model}, COMMON)
+    return job
 
 
-def of_data(sampler: Sampler) -> dict[str, Any]:
+def add_data(job: Record, sampler: Sampler) -> None:
     state = sampler.state_dict()
-    return {"sampler": {name: state.get(name) for name in ORDER}, BATCH: sampler.global_batch}
+    job.add({"sampler": {name: state.get(name) for name in ORDER}}, COMMON)
+    job.add({BATCH: sampler.global_batch}, Policy(Refused.NEVER))
 
 
-def compare(run: dict[str, Any], job: dict[str, Any], directory: str) -> None:
-    """Raise Mismatch for a known difference. The learning rate may follow the job's batch."""
+def check_joining(job: Record, run: dict[str, Any], directory: str) -> None:
+    """Raise Mismatch if `job` is known to differ from the stored settings of the `run`."""
     if "model" in run:  # older directories name activation checkpointing
         run = run | {"model": {unwrapped_name(name): x for name, x in run["model"].items()}}
-    may_differ = {BATCH} if run.get(BATCH) == job[BATCH] else {BATCH, "optimizer.lr"}
-    changed = []
-    for name, value in job.items():
-        for difference in differences(run.get(name, NO_RECORD), value, name):
-            if difference.verdict is SettingVerdict.CHANGED and name not in may_differ:
-                changed.append(difference)
-            else:
-                LOG.info("joining %s: %s", directory, difference)
-    if changed:
+    changes, unknown = job.compare(run, is_resized=run.get(BATCH) != job.values[BATCH])
+    for difference in changes + unknown:
+        LOG.info("joining %s: %s", directory, difference)
+    if refused := [change for change in changes if change.is_refused]:
         raise Mismatch(
-            f"{directory} holds another run: {summarize(changed)}. Use its settings, or give "
+            f"{directory} holds another run: {summarize(refused)}. Use its settings, or give "
             "SharedRun a new directory, and this one as start_from to continue from it"
         )

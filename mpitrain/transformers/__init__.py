@@ -42,7 +42,8 @@ except ModuleNotFoundError as error:
     ) from error
 
 from mpitrain import compressors, synchronizers
-from mpitrain.checkpoint.experiment import check_name, note_result
+from mpitrain.checkpoint.experiment import check_name
+from mpitrain.checkpoint.finished_runs import note_result
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.synchronizers.checks import within_job

@@ -35,13 +35,9 @@ from transformers.trainer_utils import SaveStrategy, TrainOutput
 
 from mpitrain import trace
 from mpitrain.checkpoint.adapter_nan import diverged, find_nan
-from mpitrain.checkpoint.contents import hyperparameters, rng
-from mpitrain.checkpoint.experiment import (
-    apply_edits,
-    note_requeue,
-    optimizer_parts,
-    remember_settings,
-)
+from mpitrain.checkpoint.contents import rng
+from mpitrain.checkpoint.contents.hyperparameters import Hyperparameters
+from mpitrain.checkpoint.finished_runs import note_requeue
 from mpitrain.checkpoint.settings import summarize
 from mpitrain.comm.replicas import average_differing
 from mpitrain.comm.stopping import begin_training
@@ -200,12 +196,12 @@ class Callback(TrainerCallback):
     def _load_optimizer(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Load the optimizer and the scheduler, but keep the settings that the user has edited."""
         trainer, start = self._trainer, self._start
-        before = hyperparameters.settings_of(_optimizer_parts(trainer))
+        before = _hyperparameters(trainer)
         load(*args, **kwargs)
         if start.saved is None or start.finished:
             return
         records = start.saved.record.get("settings")
-        apply_edits(before, records, bool(start.edits), warns=trainer.is_world_process_zero())
+        before.apply_edits(records, bool(start.edits), warns=trainer.is_world_process_zero())
         if start.edits:
             say(trainer, f"continuing with edited settings: {summarize(start.edits)}")
 
@@ -462,7 +458,7 @@ class Callback(TrainerCallback):
         if found := find_nan(trainer.model, [trainer.optimizer]):
             self._keep_diverged(self._output, found, name, save_in)
         self._output.prepare(name, self._start.own, step)
-        settings = hyperparameters.record(_optimizer_parts(trainer))
+        settings = _hyperparameters(trainer).record()
         self._start.record.update(checked=step, settings=settings)
         save(*args, **kwargs)
 
@@ -542,7 +538,7 @@ class _FirstCallback(TrainerCallback):
         self._last = last
 
     def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
-        remember_settings(_optimizer_parts(self._trainer))  # before a callback changes them
+        _hyperparameters(self._trainer).remember()  # before a callback changes them
         # restore_callback_states_from_checkpoint appends new callbacks.
         self._trainer.callback_handler.callbacks.sort(key=lambda each: each is self._last)
 
@@ -564,8 +560,8 @@ class _FirstCallback(TrainerCallback):
         self._last.end_evaluation(keep_weights=_loads_best(self._trainer))
 
 
-def _optimizer_parts(trainer: Trainer) -> dict[str, Any]:
-    return optimizer_parts([trainer.optimizer], [trainer.lr_scheduler])
+def _hyperparameters(trainer: Trainer) -> Hyperparameters:
+    return Hyperparameters([trainer.optimizer], [trainer.lr_scheduler])
 
 
 def _load_renamed(trainer: Trainer, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -11,7 +11,7 @@ Trainer itself writes our state into every checkpoint, under the key "mpitrain":
     epoch_ended whether the next step begins an epoch; older releases lack it
     restarts    the job's `launch.restart_counts`; older releases lack it, and `call`
     call        how many runs the process had finished in this directory
-    settings    the `hyperparameters.record` of the optimizer and scheduler; 0.5.0 lacks it
+    settings    the `Hyperparameters.record` of the optimizer and scheduler; 0.5.0 lacks it
     checked     the step at which the state held no NaN. Plain Trainer copies a record into its
                 later checkpoints, so a flag would not do. Without it, a resume reads the tensors
 

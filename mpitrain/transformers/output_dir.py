@@ -20,7 +20,7 @@ import torch.distributed as dist
 from transformers import TrainingArguments
 
 from mpitrain.checkpoint.agree import described
-from mpitrain.checkpoint.experiment import RESTART
+from mpitrain.checkpoint.finished_runs import RESTART
 from mpitrain.checkpoint.storage import aside, fence
 from mpitrain.checkpoint.storage.claims import Claims
 from mpitrain.checkpoint.storage.directory import Directory

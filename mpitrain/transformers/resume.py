@@ -27,8 +27,10 @@ import torch.distributed as dist
 from transformers import Trainer, TrainerState, TrainingArguments
 from transformers.trainer_callback import ExportableState
 
-from mpitrain.checkpoint import settings
-from mpitrain.checkpoint.experiment import Experiment, count_results, is_restart
+from mpitrain.checkpoint.experiment import Experiment
+from mpitrain.checkpoint.finished_runs import count_results, is_restart
+from mpitrain.checkpoint.setting_values import plain
+from mpitrain.checkpoint.settings import has_changed
 from mpitrain.checkpoint.storage import aside
 from mpitrain.errors import CheckpointError, Damaged, Mismatch
 from mpitrain.runtime import launch
@@ -243,8 +245,7 @@ def _has_ended(saved: Saved, run: _RequestedRun, is_automatic: bool = True) -> b
 
 def _may_be_among(old: Any, candidates: list[Any]) -> bool:
     """Return whether some candidate is not known to differ from the recorded value `old`."""
-    verdicts = (settings.compare(old, new) for new in candidates)
-    return any(verdict is not settings.SettingVerdict.CHANGED for verdict in verdicts)
+    return any(not has_changed(old, new) for new in candidates)
 
 
 def _accept_settings(run: _RequestedRun, chosen: _ChosenCheckpoint, finished: bool) -> bool:
@@ -294,7 +295,7 @@ def _new_record(trainer: Trainer, experiment: Experiment) -> dict[str, Any]:
     return {
         "experiment": experiment.record,
         "length": [args.max_steps, 0] if args.max_steps > 0 else [0, args.num_train_epochs],
-        "callbacks": settings.plain(stoppers),
+        "callbacks": plain(stoppers),
         "ended": False,
         "restarts": launch.restart_counts(),
         "call": count_results(args.output_dir),

@@ -31,8 +31,9 @@ from typing import Any
 from transformers import PretrainedConfig, Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
-from mpitrain.checkpoint import settings
-from mpitrain.checkpoint.experiment import Experiment, OnResume, Refused
+from mpitrain.checkpoint.experiment import Experiment
+from mpitrain.checkpoint.setting_values import NOT_OPTIONS, attribute
+from mpitrain.checkpoint.settings import OnResume, Refused
 from mpitrain.transformers.checkpoints import uses_fsdp2
 from mpitrain.transformers.internals import GPU_COUNT, MODEL_SOURCE
 from mpitrain.utils.dtensors import is_dtensor
@@ -98,7 +99,7 @@ def _add_adapters(experiment: Experiment, configs: Any) -> None:
     """Add the configurations of PEFT. LoRA's scale is a float that is given as an integer."""
     experiment.add({"peft_config": configs}, refused=Refused.IF_FLOAT, private=True)
     if type(configs) is dict:
-        scales = [settings.attribute(config, "lora_alpha") for config in configs.values()]
+        scales = [attribute(config, "lora_alpha") for config in configs.values()]
         experiment.add({"lora_alpha": scales}, refused=Refused.ALWAYS)
 
 
@@ -142,7 +143,7 @@ def _add_optimizer(experiment: Experiment, trainer: Trainer) -> None:
         experiment.add_schedulers(schedulers)
     elif trainer.optimizer_cls_and_kwargs:
         optimizer_class, options = trainer.optimizer_cls_and_kwargs
-        keys = options.keys() - settings.NOT_OPTIONS - {"model", "optimizer_dict"}
+        keys = options.keys() - NOT_OPTIONS - {"model", "optimizer_dict"}
         experiment.add({"optimizers": [optimizer_class]}, refused=Refused.ALWAYS)
         experiment.add(
             {f"optimizer.{key}": options[key] for key in keys},

@@ -1,7 +1,7 @@
 """Finds the settings of optimizers and schedulers that a load overrides, and keeps the edited.
 
-The program's settings are those at its first `load`. `settings.compare` judges them against the
-values with which the saved run began, and not against those that training has reached. For each
+The program's settings are those at its first `load`. A `settings.Record` compares them with the
+values with which the saved run began, and not with those that training has reached. For each
 object, a checkpoint records:
 
     saved  the current values of all settings whose first value is known
@@ -20,30 +20,29 @@ Where a load has replaced a value of the program, what follows depends on the sa
               if no optimizer or scheduler can have moved it.
 """
 
-import warnings
-from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau, SequentialLR
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 from torch.utils.weak import WeakIdKeyDictionary
 
 from mpitrain.checkpoint.contents.names import unwrapped_optimizer, unwrapped_scheduler
-from mpitrain.checkpoint.settings import (
-    NO_RECORD,
-    SettingVerdict,
-    compare,
-    conceal,
-    group_options,
-    plain,
-    summarize,
+from mpitrain.checkpoint.contents.schedule_rates import (
+    Schedule,
+    Values,
+    copy_state,
+    rates_of,
+    scheduler_state,
 )
+from mpitrain.checkpoint.setting_values import group_options, plain
+from mpitrain.checkpoint.settings import NO_RECORD, Policy, Record, SettingVerdict, summarize
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch
+from mpitrain.utils.checkpointable import inner_optimizer
 from mpitrain.utils.optimizer_list import has_known_step, members_of
 from mpitrain.utils.torch_compat import chained_schedulers
 
@@ -54,14 +53,15 @@ LENGTHS = {"T_max", "total_steps"}  # after which the rate would rise again, or 
 # The constants that they store in a parameter group. We read "lr" from its "initial_lr".
 SCHEDULER_OPTIONS = {"lr", "max_lr", "min_lr", "max_momentum", "base_momentum"}
 UNRECORDED = (
-    "keep_settings=True cannot tell whether you or training changed these values: %s. If load() "
-    "uses the wrong one, assign the other after it in this start"
+    "keep_settings=True cannot tell whether you or training changed these values, from the "
+    "checkpoint to the program: %s. If load() uses the wrong one, assign the other after it in "
+    "this start"
 )
 NOT_REPLAYED = (
     "load() keeps these settings, but cannot compute the rate that their schedule has at this "
     "step: %s. The saved rate continues, even if it is 0; in this start, assign it after load()"
 )
-Values = dict[str, Any]
+PRIVATE = Policy(private=True)  # text may be a secret
 Notes = dict[str, list[str]]  # the phrases for each warning
 Place = tuple[dict[str, Any], str]  # a value's dict and key
 _first_loads = WeakIdKeyDictionary()  # a FirstLoad for each optimizer or scheduler
@@ -75,28 +75,122 @@ class FirstLoad(NamedTuple):
     start: Values  # by name, the values with which the run began; each load updates them
 
 
-def record(parts: Mapping[str, Any]) -> Values:
-    """Return what a checkpoint of `parts` stores. Local."""
-    return {each.label: each.record for each in settings_of(parts)}
+class Hyperparameters:
+    """The settings of a program's optimizers and schedulers, as they are now. All calls are local.
+
+    For a save, store its `record`. For a load, create it before, and call `resolve` afterwards.
+
+    Args:
+        optimizer: One, several or None.
+        schedulers: In their order; one may be None.
+        state: Other objects by name, among which may be more of both.
+    """
+
+    def __init__(
+        self, optimizer: Any, schedulers: Sequence[Any], state: Mapping[str, Any] | None = None
+    ) -> None:
+        items = _numbered("optimizer", members_of(optimizer)) | _numbered("scheduler", schedulers)
+        for name, item in (state or {}).items():
+            if name.startswith("scheduler["):  # see `with_schedulers`
+                items[name] = item
+            elif isinstance(unwrapped_scheduler(item), Optimizer | LRScheduler):
+                items[f"state[{name!r}]"] = item
+        self._objects: list[_Settings] = []
+        for label, item in items.items():
+            with suppress(Exception):  # it may be None, or have no state before the first step
+                item = unwrapped_scheduler(unwrapped_optimizer(item))
+                self._objects.append(_Settings(label, item))
+        self._schedulers = [each for each in self._objects if not each.is_optimizer]
+
+    def record(self) -> Values:
+        """Return what a checkpoint stores."""
+        return {each.label: each.record for each in self._objects}
+
+    def remember(self) -> None:
+        """Note that the run begins with these settings, for later loads and saves."""
+        for settings in self._objects:
+            settings.remember()
+
+    def resolve(self, records: Values | None, keep: bool | None, warns: bool) -> None:
+        """Undo what a load has overridden.
+
+        Args:
+            records: The checkpoint's `record`; None if nothing was loaded.
+            keep: None for the settings that are known to be edited, True also for the unknown,
+                False for none.
+            warns: Whether this rank logs the warnings.
+        """
+        notes: Notes = {UNRECORDED: [], NOT_REPLAYED: []}
+        if records is not None:
+            for settings in self._objects:
+                settings.compare(records.get(settings.label, {}), bool(self._schedulers))
+                if keep is None:
+                    settings.leave_unknown()
+            if keep is not False:
+                self._write_back(notes)
+                self._follow_schedules(notes, only_edited=keep is None)
+        self.remember()
+        for warning, phrases in notes.items():
+            if phrases and warns:
+                LOG.warning(warning, summarize(phrases))
+
+    def apply_edits(self, records: Values | None, is_edited: bool, warns: bool) -> None:
+        """`resolve` a framework's load, whose checkpoint may have no `records`.
+
+        is_edited: Whether `Experiment.find_edits` has found any. Without `records`, that is the
+        only proof.
+        """
+        keep = True if records is None and is_edited else None
+        self.resolve(records or {}, keep, warns)
+
+    def _write_back(self, notes: Notes) -> None:
+        for settings in self._objects:
+            for phrase in settings.describe(settings.changed):
+                LOG.info("%s; the program's applies", phrase)
+            is_scheduled = any(each.groups is settings.groups for each in self._schedulers)
+            settings.keep(notes, scheduled=is_scheduled)
+
+    def _follow_schedules(self, notes: Notes, only_edited: bool) -> None:
+        """Set the rates that follow from the settings that were written back."""
+        for scheduler in self._schedulers:
+            sharing = [each for each in self._objects if each.groups is scheduler.groups]
+            others = [each for each in sharing if each is not scheduler]
+            is_alone = all(other.is_optimizer for other in others)
+            has_new_rate = any("lr" in name for other in others for name in other.kept)
+            is_edited = bool(scheduler.kept) or has_new_rate
+            if is_edited or not only_edited:
+                _set_rates(scheduler, notes, is_edited=is_edited, is_alone=is_alone)
+            elif is_alone:
+                scheduler.schedule.follow_edited_function()
 
 
-def settings_of(parts: Mapping[str, Any]) -> list["Settings"]:
-    """Return the current settings of the optimizers and schedulers in the arguments of `load`."""
-    items = {}
-    for number, optimizer in enumerate(members_of(parts["optimizer"])):
-        label = f"optimizer[{number}]" if number else "optimizer"
-        items[label] = optimizer
-    items["scheduler"] = parts["scheduler"]
-    for name, item in parts["state"].items():
-        if name.startswith("scheduler["):  # see `with_schedulers`
-            items[name] = item
-        elif isinstance(unwrapped_scheduler(item), Optimizer | LRScheduler):
-            items[f"state[{name!r}]"] = item
-    found = []
-    for label, item in items.items():
-        with suppress(Exception):  # it may be None, or have no state before the first step
-            found.append(Settings(label, unwrapped_scheduler(unwrapped_optimizer(item))))
-    return found
+def _numbered(label: str, items: Sequence[Any]) -> Values:
+    return {f"{label}[{number}]" if number else label: item for number, item in enumerate(items)}
+
+
+def _set_rates(scheduler: "_Settings", notes: Notes, is_edited: bool, is_alone: bool) -> None:
+    """Set the rates that the program's schedule has at the saved position.
+
+    is_alone: Whether no other scheduler drives its optimizer.
+    """
+    if isinstance(scheduler.item, ReduceLROnPlateau):
+        return
+    scheduler.check_length()
+    schedule = scheduler.schedule
+    if not (is_alone and schedule.can_replay()):
+        notes[NOT_REPLAYED] += scheduler.describe(scheduler.kept)
+    elif is_edited:
+        schedule.recompute_rates()
+    elif type(schedule.active) is LambdaLR:
+        schedule.evaluate_function()
+    elif any("lr_lambdas" in name for name, _ in _places(schedule.active.state_dict())):
+        # The function gives a factor on the last rate. An edit of it looks like a rate that the
+        # training loop has set, so the saved rates stay.
+        name = f"the rate of {scheduler.label}"
+        replayed = Record()
+        replayed.add({name: list(map(_plain, schedule.replayed_rates()))}, PRIVATE)
+        changes = replayed.compare({name: list(map(_plain, rates_of(scheduler.groups)))}).changed
+        notes[UNRECORDED] += [f"{change} (using the checkpoint's)" for change in changes]
 
 
 def scheduler_settings(scheduler: Any) -> Values:
@@ -107,7 +201,7 @@ def scheduler_settings(scheduler: Any) -> Values:
     scheduler = unwrapped_scheduler(scheduler)
     if not _has_torch_state_dict(scheduler):
         return {}
-    places = _places(_scheduler_state(scheduler))
+    places = _places(scheduler_state(scheduler))
     return {name: _readable(owner[key]) for name, (owner, key) in places if key != "base_lrs"}
 
 
@@ -117,64 +211,7 @@ def _has_torch_state_dict(scheduler: Any) -> bool:
     return is_torch and all(map(_has_torch_state_dict, chained_schedulers(scheduler)))
 
 
-def resolve(
-    objects: list["Settings"], records: Values | None, keep: bool | None, warns: bool
-) -> None:
-    """Undo what a load has overridden. Without a checkpoint, `records` is None. Local.
-
-    keep: None for the settings that are known to be edited, True also for the unknown, or False.
-    """
-    notes: Notes = {UNRECORDED: [], NOT_REPLAYED: []}
-    if records is not None:
-        has_scheduler = any(not settings.is_optimizer for settings in objects)
-        for settings in objects:
-            settings.compare(records.get(settings.label, {}), has_scheduler=has_scheduler)
-            if keep is None:
-                settings.leave_unknown()
-        if keep is not False:
-            _undo_overrides(objects, notes, only_edited=keep is None)
-    for settings in objects:
-        settings.remember()
-    for warning, phrases in notes.items():
-        if phrases and warns:
-            LOG.warning(warning, summarize(phrases))
-
-
-def _undo_overrides(objects: list["Settings"], notes: Notes, only_edited: bool) -> None:
-    """Write the program's settings back, then set the rates that follow from its schedules."""
-    schedulers = [settings for settings in objects if not settings.is_optimizer]
-    for settings in objects:
-        for phrase in settings.describe(settings.changed):
-            LOG.info("%s; the program's applies", phrase)
-        is_scheduled = any(scheduler.groups is settings.groups for scheduler in schedulers)
-        settings.keep(notes, scheduled=is_scheduled)
-    for scheduler in schedulers:
-        with_same_groups = [settings for settings in objects if settings.groups is scheduler.groups]
-        others = [settings for settings in with_same_groups if settings is not scheduler]
-        if not only_edited or scheduler.kept or _has_new_rate(others):
-            _set_rates(scheduler, others, notes)
-        elif all(other.is_optimizer for other in others):
-            _follow_edited_function(scheduler)
-
-
-def _follow_edited_function(scheduler: "Settings") -> None:
-    """Set the rates of a LambdaLR whose function no longer gives those that it has set last.
-
-    A function that still gives the first rates may read the position from a variable that the
-    program has not restored yet.
-    """
-    active = _active_scheduler(scheduler.item)
-    if type(active) is LambdaLR and _rates(scheduler.groups) == active.get_last_lr():
-        rates = _evaluate_lambdas(active)
-        if rates not in (active.get_last_lr(), scheduler.rates):
-            _assign_rates(scheduler.groups, rates)
-
-
-def _has_new_rate(optimizers: list["Settings"]) -> bool:
-    return any("lr" in name for settings in optimizers for name in settings.kept)
-
-
-class Settings:
+class _Settings:
     """The settings of one optimizer or scheduler. The program's are those at its first load.
 
     Create it before a load. After the load, call `compare`, then `keep` if the program's settings
@@ -190,7 +227,7 @@ class Settings:
         self._current = _values(state)
         self._defaults = _plain_defaults(item)
 
-        this_load = FirstLoad(state=state, rates=_rates(self.groups), start=self._current)
+        this_load = FirstLoad(state=state, rates=rates_of(self.groups), start=self._current)
         first_load = _first_loads.get(item, this_load)
         self.state = first_load.state
         self.rates = first_load.rates
@@ -198,6 +235,7 @@ class Settings:
         self._places = dict(_places(self.state))
 
         # The results of `compare`, by name.
+        self._overridden = Record()  # the program's values that the load has replaced
         self.changed: Values = {}  # the value with which the saved run began
         self._assumed: Values = {}  # saved values without a record, which `keep` replaces
         self._unknown: Values = {}  # those which an optimizer or a scheduler may have moved
@@ -223,40 +261,42 @@ class Settings:
         owner = self.item if self.is_optimizer else getattr(self.item, "optimizer", None)
         return getattr(owner, "param_groups", ())
 
+    @property
+    def schedule(self) -> Schedule:
+        return Schedule(self.item, self.groups, first_state=self.state, first_rates=self.rates)
+
     def _read_state(self) -> Values:
         if self.is_optimizer:
-            return {"param_groups": _copy([group_options(group) for group in self.groups])}
-        return _scheduler_state(self.item)
+            return {"param_groups": copy_state([group_options(group) for group in self.groups])}
+        return scheduler_state(self.item)
 
     def _program_value(self, name: str) -> Any:
         owner, key = self._places[name]
-        return _copy(owner[key])
+        return copy_state(owner[key])
 
     def compare(self, record: Values, has_scheduler: bool) -> None:
         """Judge the program's settings against the checkpoint's `record`. Call it after a load."""
-        self._start = {}
-        for name, saved in _values(self._read_state()).items():
-            if name not in self._places:
+        loaded = _values(self._read_state())
+        self._start = {x: _plain(self._program_value(x)) for x in loaded if x in self._places}
+        overridden = {name: value for name, value in self._start.items() if value != loaded[name]}
+        self._overridden.add(overridden, PRIVATE)
+
+        first_values = {x: self._find_first_value(x, loaded[x], record) for x in overridden}
+        comparison = self._overridden.compare(first_values)
+        for name in overridden:
+            verdict = comparison.verdict(name)
+            is_of_other_rank = name in record.get("saved", {})  # only rank 0 would be told
+            if verdict is SettingVerdict.EQUAL:  # training has moved it
                 continue
-            program_value = _plain(self._program_value(name))
-            self._start[name] = program_value
-            if program_value == saved:  # the load has overridden nothing
-                continue
-            first_value = self._find_first_value(name, saved, record)
-            verdict = compare(first_value, program_value)
             if verdict is SettingVerdict.CHANGED:
-                self.changed[name] = first_value
-                self._start[name] = first_value
-            elif verdict is SettingVerdict.UNKNOWN:
-                LOG.info(
-                    "%s%s has no record; the checkpoint has %s", self.label, name, _shown(saved)
-                )
-                is_of_other_rank = name in record.get("saved", {})  # only rank 0 would be told
-                if self._only_the_program_sets(name, has_scheduler) and not is_of_other_rank:
-                    self._assumed[name] = saved
-                    del self._start[name]  # so that keep_settings=True applies in a later start too
-                else:
-                    self._unknown[name] = saved
+                self.changed[name] = self._start[name] = first_values[name]
+            elif self._only_the_program_sets(name, has_scheduler) and not is_of_other_rank:
+                self._assumed[name] = loaded[name]
+                del self._start[name]  # so that keep_settings=True applies in a later start too
+            else:
+                self._unknown[name] = loaded[name]
+        for phrase in self.describe(self._assumed | self._unknown):
+            LOG.info("%s, but its first value has no record", phrase)
 
     def leave_unknown(self) -> None:
         """Let `keep` replace only what is known to be edited."""
@@ -300,7 +340,7 @@ class Settings:
         """Return whether no optimizer or scheduler can have moved this value."""
         if name.endswith(".lr"):
             return not has_scheduler
-        return self.is_optimizer and has_known_step(getattr(self.item, "inner", self.item))
+        return self.is_optimizer and has_known_step(inner_optimizer(self.item))
 
     def keep(self, notes: Notes, scheduled: bool) -> None:
         """Write the program's values back. A scheduled rate changes in proportion."""
@@ -349,114 +389,12 @@ class Settings:
             _first_loads[self.item] = FirstLoad(self.state, self.rates, self._start)
 
     def describe(self, saved: Values, note: str = "") -> list[str]:
+        """Say how the program's values differ from the `saved` ones."""
         return [
-            f"{self.label}{name} is {_shown(_plain(self._program_value(name)))} in the program and "
-            f"{_shown(value)} in the checkpoint{note}"
-            for name, value in saved.items()
-            if not name.endswith(".base_lrs")  # it repeats the optimizer's rate
+            f"{self.label}{change}{note}"
+            for change in self._overridden.compare(saved).changed
+            if not change.setting.endswith(".base_lrs")  # it repeats the optimizer's rate
         ]
-
-
-def _set_rates(scheduler: Settings, others: list[Settings], notes: Notes) -> None:
-    """Set the rates that the program's schedule has at the saved position.
-
-    `others` share its parameter groups. Most schedulers compute each rate from the last, so a
-    cosine that has reached 0 would stay there. They are stepped again from their start. A state
-    dict does not show whether a function has changed, so functions are always evaluated.
-    """
-    if isinstance(scheduler.item, ReduceLROnPlateau):
-        return
-    scheduler.check_length()
-    if not _can_replay(scheduler, others):
-        notes[NOT_REPLAYED] += scheduler.describe(scheduler.kept)
-        return
-
-    if scheduler.kept or _has_new_rate(others):
-        if type(scheduler.item) is LambdaLR:
-            _assign_rates(scheduler.groups, _evaluate_lambdas(scheduler.item))
-        else:
-            _replay(scheduler)
-        return
-
-    active = _active_scheduler(scheduler.item)
-    if type(active) is LambdaLR:
-        _assign_rates(scheduler.groups, _evaluate_lambdas(active))
-    elif any("lr_lambdas" in name for name, _ in _places(active.state_dict())):
-        _check_saved_rates(scheduler, notes)
-
-
-def _evaluate_lambdas(scheduler: LambdaLR) -> list[Any]:
-    pairs = zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
-    return [base_rate * function(scheduler.last_epoch) for base_rate, function in pairs]
-
-
-def _check_saved_rates(scheduler: Settings, notes: Notes) -> None:
-    """Note if a replay of the schedule gives other rates than the saved ones, which stay.
-
-    This is for functions that give only a factor on the last rate. There, a changed function looks
-    like a rate that the training loop has set.
-    """
-    saved_rates = _rates(scheduler.groups)
-    saved_state = _copy(scheduler.item.state_dict())
-    _replay(scheduler)
-    rates = _rates(scheduler.groups)
-    if rates != saved_rates:
-        notes[UNRECORDED].append(
-            f"the rates are {rates} by the program's {scheduler.label} and {saved_rates} in "
-            "the checkpoint (using the checkpoint's)"
-        )
-    scheduler.item.load_state_dict(saved_state)
-    _assign_rates(scheduler.groups, saved_rates)
-
-
-def _can_replay(scheduler: Settings, others: list[Settings]) -> bool:
-    """Return whether it is torch's, alone on its optimizer, and not ahead of the checkpoint."""
-    if not (has_known_step(scheduler.item) and all(each.is_optimizer for each in others)):
-        return False
-    with suppress(LookupError):  # a subclass may have another state
-        return _position(_scheduler_state(scheduler.item)) >= _position(scheduler.state)
-    return False
-
-
-def _replay(scheduler: Settings) -> None:
-    """Reset a scheduler to the program's first state, and step it to the loaded position."""
-    item = scheduler.item
-    count = _position(item.state_dict()) - _position(scheduler.state)
-    item.load_state_dict(_copy(scheduler.state))
-    _assign_rates(scheduler.groups, _copy(scheduler.rates))
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # that the optimizer has not stepped
-        for _ in range(count):
-            item.step()
-
-
-def _rates(groups: Any) -> list[Any]:
-    return [_copy(group.get("lr")) for group in groups]
-
-
-def _assign_rates(groups: Any, rates: list[Any]) -> None:
-    for group, rate in zip(groups, rates, strict=False):
-        group["lr"] = rate
-
-
-def _active_scheduler(scheduler: Any) -> Any:
-    """Return the scheduler itself, or the member of a `SequentialLR` whose turn it is."""
-    if type(scheduler) is not SequentialLR or not chained_schedulers(scheduler):
-        return scheduler
-    index = bisect_right(scheduler.state_dict()["_milestones"], scheduler.last_epoch)
-    return _active_scheduler(chained_schedulers(scheduler)[index])
-
-
-def _scheduler_state(scheduler: Any) -> Values:
-    state = scheduler.state_dict()
-    return _copy(dict(state)) if isinstance(state, Mapping) else {}  # only a dict names settings
-
-
-def _position(state: Values) -> int:
-    """Return the step count in a scheduler's state. A ChainedScheduler has its first member's."""
-    if "last_epoch" in state:
-        return int(state["last_epoch"])
-    return _position(state["_schedulers"][0])
 
 
 def _places(state: Any, prefix: str = "") -> Iterator[tuple[str, Place]]:
@@ -479,11 +417,6 @@ def _plain_defaults(item: Any) -> Values:
     return {key: _plain(value) for key, value in getattr(item, "defaults", {}).items()}
 
 
-def _shown(value: Any) -> str:
-    """Text may be a secret."""
-    return f"{conceal(value)!r:.60}"
-
-
 def _readable(value: Any) -> Any:
     return _plain(sorted(value.elements()) if type(value) is Counter else value)  # of milestones
 
@@ -492,12 +425,3 @@ def _plain(value: Any) -> Any:
     if torch.is_tensor(value):  # a larger one is state
         value = value.item() if value.numel() == 1 else None
     return plain(value)
-
-
-def _copy(value: Any) -> Any:
-    """Copy containers and rates, which may change in place. Other objects may be large."""
-    if torch.is_tensor(value) and value.numel() == 1:
-        return value.detach().clone()
-    if type(value) is dict:
-        return {key: _copy(item) for key, item in value.items()}
-    return list(map(_copy, value)) if type(value) is list else value

@@ -15,12 +15,12 @@ from mpitrain.checkpoint.contents import (
     communication,
     divided,
     dtensors,
-    hyperparameters,
     names,
     per_rank,
     rng,
     trained,
 )
+from mpitrain.checkpoint.contents.hyperparameters import Hyperparameters
 from mpitrain.checkpoint.format.dtypes import dtype_name
 from mpitrain.checkpoint.format.layout import LARGEST_TEXT, MARKERS, Entry, quoted
 from mpitrain.checkpoint.format.rawbytes import check_plain
@@ -90,7 +90,8 @@ def collect(rank, size, parts):
         sources += of_all.values()
     count = len(entries)
     stateful = {name: state_of(name, parts[name]) for name in STATEFUL if parts[name] is not None}
-    documents["settings"] = encode(hyperparameters.record(parts), "/settings", own)
+    settings = Hyperparameters(parts["optimizer"], [parts["scheduler"]], parts["state"])
+    documents["settings"] = encode(settings.record(), "/settings", own)
     prefixes = trained.find_prefixes(parts, weights)
     if rank == 0:
         for name, state in stateful.items():

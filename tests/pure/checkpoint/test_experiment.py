@@ -23,15 +23,9 @@ from torch.utils.data import (
 
 import mpitrain as mt
 from mpitrain.checkpoint.adapter_nan import find_nan
-from mpitrain.checkpoint.experiment import (
-    Experiment,
-    OnResume,
-    Refused,
-    is_restart,
-    note_requeue,
-    note_result,
-    schedules_of,
-)
+from mpitrain.checkpoint.experiment import Experiment, schedules_of
+from mpitrain.checkpoint.finished_runs import is_restart, note_requeue, note_result
+from mpitrain.checkpoint.settings import OnResume, Refused
 from mpitrain.errors import Mismatch, UsageError
 
 TRAINING, OTHER = (Refused.ALWAYS,), ()
@@ -307,7 +301,7 @@ def test_only_a_restart_of_the_same_job_and_command_is_never_refused(job, monkey
     monkeypatch.setenv("MPITRAIN_RUN_DIR", str(tmp_path))
     start("7", 1)
     note_result(tmp_path)
-    monkeypatch.setattr("mpitrain.checkpoint.experiment._results", Counter())  # a new process
+    monkeypatch.setattr("mpitrain.checkpoint.finished_runs._results", Counter())  # a new process
     assert start("7", 1) == start("8", 2) == start("7", 2, "other.py") == "refused"
     assert start("7", 2) != "refused"
 

@@ -11,6 +11,7 @@ import torch
 from torch.optim import lr_scheduler as schedulers
 
 import mpitrain as mt
+from mpitrain.checkpoint.contents.hyperparameters import Hyperparameters
 from mpitrain.comm.threaded import run
 
 
@@ -188,12 +189,12 @@ def test_a_changed_factor_function_is_reported_and_continues_the_saved_rate(stor
     program(0.5).run(store, 3)
     assert program(0.5).run(store, 1, keep_settings=True)[0] == 0.1 / 8 and not caplog.messages
     assert program(0.25).run(store, 1, keep_settings=True)[0] == 0.1 / 2**4
-    assert f"[{0.1 / 4**4}" in caplog.text  # the loop may have set the saved rate
+    assert f"is {0.1 / 4**4}" in caplog.text  # the loop may have set the saved rate
     assert program(0.25).run(store, 1, keep_settings=True)[0] == 0.1 / 2**4 / 4
 
 
 def save_without_record(store, program, steps):
-    with mock.patch("mpitrain.checkpoint.contents.hyperparameters.record", lambda parts: {}):
+    with mock.patch.object(Hyperparameters, "record", lambda self: {}):
         return program.run(store, steps)
 
 
@@ -221,7 +222,7 @@ def test_keeping_values_without_a_record_says_which_is_used(store, caplog, kind,
     save_without_record(store, Program(kind), 4)
     used = Program(kind, lr=0.01, weight_decay=0.5).run(store, 1, keep_settings=True)
     assert used == [rate, 0.9, 0.5]
-    assert re.search(rf"lr is 0.01 in the program [^;]* \(using the {source}'s\)", caplog.text)
+    assert re.search(rf"lr was [\d.]+ and is 0.01 \(using the {source}'s\)", caplog.text)
 
 
 def test_an_edit_without_a_record_can_be_kept_in_a_later_start(store):

@@ -49,7 +49,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Su
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import mpitrain as mt
-from mpitrain.checkpoint import experiment as experiment_module
+from mpitrain.checkpoint import finished_runs
 from mpitrain.checkpoint.storage.claims import Claims
 from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.cli.rollback import roll_back
@@ -696,7 +696,7 @@ def experiments():
     with no_warning():
         assert run(fold=1, max_steps=2, ckpt_path=named).global_step == 2
         for kind, steps, rate in (Slower, 3, 0.1), (Slower, 3, 0.1), (Module, 4, 0.5):
-            experiment_module._results.clear()
+            finished_runs._results.clear()
             assert run(kind, 1, max_steps=steps).optimizers[0].param_groups[0]["lr"] == rate
     with pytest.raises(mt.errors.Mismatch, match="more than max_steps=3"):
         run(fold=1, max_steps=3)
@@ -728,7 +728,7 @@ def edited_schedule():
 def as_start(job, count):
     """Let the calls within be those of a start of Slurm's `job`, after `count` requeues."""
     resumes._start = resumes.ThisStart()
-    experiment_module._results.clear()
+    finished_runs._results.clear()
     return mock.patch.dict(os.environ, SLURM_JOB_ID=job, SLURM_RESTART_COUNT=str(count))
 
 

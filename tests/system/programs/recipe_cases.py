@@ -26,7 +26,7 @@ from torch.testing import assert_close
 
 import mpitrain as mt
 from mpitrain import cli
-from mpitrain.checkpoint import experiment
+from mpitrain.checkpoint import finished_runs
 from mpitrain.comm import stopping
 from mpitrain.runtime.launch import LAUNCHERS
 
@@ -76,7 +76,7 @@ def start(source, folder, crash_at=None, signal_at=None):
 
     for name in PROGRAMS:
         sys.modules.pop(name, None)
-    experiment._results.clear()  # as in a new process
+    finished_runs._results.clear()  # as in a new process
     source = source.replace("runs/", f"{folder}/").replace("distilbert/distilgpt2", "tiny")
     ending = SystemExit if signal_at else Crash
     with quiet(), register_optimizer_step_post_hook(count), suppress(ending):

@@ -35,7 +35,7 @@ from transformers import (
 )
 
 import mpitrain as mt
-from mpitrain.checkpoint import experiment
+from mpitrain.checkpoint import finished_runs
 from mpitrain.checkpoint.storage.claims import Claims
 from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.cli.rollback import roll_back
@@ -487,7 +487,7 @@ def without_saves_a_stopped_run_resumes_and_a_finished_one_trains_again():
 def as_start(job, count):
     """Let the calls within be those of a start of Slurm's `job`, after `count` requeues."""
     resumes._start = resumes.ThisStart()
-    experiment._results.clear()
+    finished_runs._results.clear()
     return mock.patch.dict(os.environ, SLURM_JOB_ID=job, SLURM_RESTART_COUNT=str(count))
 
 
@@ -597,7 +597,7 @@ def edited_settings_apply_and_a_rollback_goes_back():
         trainer.add_callback(spy := TrainerCallback())
         spy.on_step_begin = lambda *_, optimizer, **__: seen.append(dict(optimizer.param_groups[0]))
         assert count_steps(trainer, "") == len(seen)
-        experiment._results.clear()
+        finished_runs._results.clear()
         return [(pytest.approx(group["lr"]), group["weight_decay"]) for group in seen]
 
     assert len(start(4, 0.4)) == 4
@@ -621,7 +621,7 @@ def a_run_deletes_only_its_own_checkpoints():
     assert contents("taken") == before
     train(make("taken", save_total_limit=1, seed=1, **options), **new)
     (folder,) = (FOLDER / "taken" / "_mpitrain").glob("other-run-*")
-    before.pop(experiment.RESTART, None)  # it is written under torchrun, and holds no result
+    before.pop(finished_runs.RESTART, None)  # it is written under torchrun, and holds no result
     assert contents(folder) == {name: x for name, x in before.items() if "_mpitrain" not in name}
     assert checkpoints_in("taken") == ["checkpoint-2"]
 
