@@ -21,7 +21,7 @@ HEAD = """# Python API
 *local* call alone. The docstrings explain every argument and special case: read them with `help()`,
 or on this page of the site (`make docs`).
 
-Other modules are internal, but the import paths of earlier releases still work. Type checkers see
+Other modules are internal, and may change in any release. Type checkers see
 `Any` for older parts, such as `init`, `Checkpoints` and `Sampler`, and may misjudge a collective.
 """
 TAIL = """## Horovod
