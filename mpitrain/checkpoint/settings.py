@@ -39,9 +39,14 @@ class SettingVerdict(enum.IntEnum):
 class Refused(enum.Enum):
     """Whether a finished run refuses a change, because its model is not what the program trains."""
 
-    ALWAYS = enum.auto()
-    IF_FLOAT = enum.auto()  # among a program's own values, those are rates, weights or thresholds
-    NEVER = enum.auto()
+    # Older pickles of a Lightning strategy hold the numbers 0 to 3.
+    NEVER = 0
+    IF_FLOAT = 2  # among a program's own values, those are rates, weights or thresholds
+    ALWAYS = 3
+
+    @classmethod
+    def _missing_(cls, value: object) -> Refused | None:
+        return cls.NEVER if value == 1 else None
 
 
 class OnResume(enum.Enum):

@@ -1,6 +1,7 @@
 """A start is refused, warned or continued according to how its record differs."""
 
 import json
+import pickle
 import sys
 import warnings
 from argparse import Namespace
@@ -287,6 +288,12 @@ def test_the_record_of_release_af840808_is_compared(monkeypatch):
     assert outcome(saved, with_optimizer(partial(StepLR, step_size=3))) == ""
     text = outcome(saved, with_optimizer(partial(StepLR, step_size=4), 0.2))
     assert "lr was 0.1 and is 0.2; scheduler 0 (StepLR).step_size was 3 and is 4" in text
+
+
+@pytest.mark.parametrize("number", range(4))
+def test_the_policies_in_a_pickled_strategy_of_0_5_0_load(number):
+    pickled = b"cmpitrain.checkpoint.experiment\nRefused\n(I%d\ntR." % number
+    assert isinstance(pickle.loads(pickled), Refused)
 
 
 @pytest.mark.parametrize("job", ["SLURM_JOB_ID", "TORCHELASTIC_RUN_ID", "MPITRAIN_JOB_ID"])
