@@ -114,7 +114,7 @@ def agreed_state(comm, step, parts, start):
     def describe():
         held.append(state := collect(comm.rank, comm.size, parts))
         rows = {path: (row.digest, row.nbytes) for path, row in state.rows.items()}
-        samples = differing.samples(state, comm.size, parts)
+        samples = differing.samples(state, comm.size, parts["model"], parts["optimizer"])
         return _described(step, state), start(), samples, quantized_shards.find(state), rows
 
     replies = on_all(comm, describe, SaveFailed)
@@ -137,7 +137,8 @@ def agreed_state(comm, step, parts, start):
     if own_rows:
         per_rank.gather_nan(comm, own_rows, state)
     reported = parts.get("differing", [])  # kept by Checkpoints, which warns once
-    if paths and not reported and comm.rank == 0 and differing.report(paths, parts, comm.size):
+    if paths and not reported and comm.rank == 0 and differing.report(
+            paths, parts["model"], parts["optimizer"], comm.size):
         reported += paths
     return state, replies[0][1]
 

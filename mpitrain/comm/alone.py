@@ -38,6 +38,10 @@ class Alone:
         """Return [o]."""
         return [o]
 
+    def all_reduce(self, x, op="sum"):
+        """Return `x`."""
+        return x
+
     def barrier(self):
         """Return."""
 

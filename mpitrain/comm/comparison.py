@@ -17,7 +17,7 @@ import torch
 
 from mpitrain.errors import Disagreement
 from mpitrain.utils.digests import differing_ranks, exact_digest
-from mpitrain.utils.protocols import Comm, Group
+from mpitrain.utils.protocols import Group
 
 Name = TypeVar("Name", bound=Hashable)
 Value = TypeVar("Value")
@@ -62,7 +62,7 @@ def check_equal_bits(names: Sequence[str], params: Sequence[torch.Tensor], comm:
 
 
 def compare_by_name(
-    values: Mapping[Name, Value], comm: Comm, same: Callable[[Value, Value], bool] = operator.eq
+    values: Mapping[Name, Value], comm: Group, same: Callable[[Value, Value], bool] = operator.eq
 ) -> tuple[dict[Name, int], set[Name]]:
     """Compare each rank's digests or sketches with those of rank 0, by `same(rank 0's, own)`.
 
@@ -92,7 +92,7 @@ def compare_by_name(
     return different, missing
 
 
-def differing_names(digests: Mapping[str, int], comm: Comm) -> list[str]:
+def differing_names(digests: Mapping[str, int], comm: Group) -> list[str]:
     """Return the names that all ranks have, but not with the same digest."""
     different, missing = compare_by_name(digests, comm)
     return [name for name in different if name not in missing]

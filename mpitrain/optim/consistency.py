@@ -11,14 +11,14 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import chain
-from operator import is_
+from operator import is_, itemgetter
 from typing import Any, NamedTuple
 from zlib import crc32
 
 import numpy
 import torch
 
-from mpitrain.comm.comparison import check_equal
+from mpitrain.comm.comparison import check_equal, compare_by_name
 from mpitrain.data import checks
 from mpitrain.errors import Disagreement
 from mpitrain.gradients.exchange import Gradients
@@ -26,7 +26,7 @@ from mpitrain.optim.step_checks import Faults
 from mpitrain.synchronizers.inner.optimizer_state import UserOptions
 from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
 from mpitrain.utils import refusals
-from mpitrain.utils.digests import are_close, sketch
+from mpitrain.utils.digests import are_close, differing_ranks, exact_digest, sketch
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.gpu_streams import HostCopy
 from mpitrain.utils.optimizer_list import parameters_of
@@ -129,6 +129,7 @@ class Hyperparameters:
             for i, (new, old) in enumerate(zip(objects, self._objects, strict=True)):
                 if new is not old or i in self._mutable:
                     self._values[i] = _comparable(new)
+                    # Not `exact_digest`: with a scheduler, each step would pay for its calls.
                     self._hashes[i] = crc32(f"{i} {self._values[i]!r}".encode())
             self._objects = objects
             self._mutable = {i for i, x in enumerate(objects) if isinstance(x, _MUTABLE)}
@@ -242,9 +243,10 @@ class DriftCheck:
             return None
         sketches = {name: copy.result() for name, copy in copies.items() if copy.result().numel()}
         self.in_doubt &= not sketches
-        values, data = list(sketches.values()), checks.take_noted(self._comm)
-        checksum = crc32(torch.cat(values).view(torch.uint8).numpy().data) if values else 0
-        return Sample(crc32(data.encode(), checksum), partial(self._report, sketches, data))
+        data = checks.take_noted(self._comm)
+        values = [torch.cat(list(sketches.values()))] if sketches else []
+        checksum = exact_digest(data, *values) if data or values else 0
+        return Sample(checksum, partial(self._report, sketches, data))
 
     def expect_message(self, optimizer: torch.optim.Optimizer) -> None:
         """Note a fault if `optimizer` keeps stepping with gradients, yet nothing is sent."""
@@ -279,9 +281,9 @@ class DriftCheck:
         The bias of a layer of each rank's own may well begin as zeros on all of them.
         """
         own, self._initial = {name: x.cpu() for name, x in self._initial.items()}, {}
-        first = self._comm.broadcast_object(own)
-        close = (are_close(first[name], own[name], DRIFT_TOLERANCE) for name in own)
-        if not all(self._comm.all_gather_object(own.keys() == first.keys() and all(close))):
+        names_differ = differing_ranks(self._comm.all_gather_object(exact_digest(sorted(own))))
+        different, _ = compare_by_name(own, self._comm, same=_are_close)
+        if names_differ or different:
             for name in own:
                 self._names.pop(id(self._params.pop(name)), None)
 
@@ -289,20 +291,22 @@ class DriftCheck:
         if text := checks.describe_different_data(self._comm.all_gather_object(data)):
             self._faults.note("different_data", text, Disagreement)
         self._drop_per_rank()
-        first = self._comm.broadcast_object(sketches)
-        common = [name for name in self._params if name in first and name in sketches]
-        apart = (n for n in common if not are_close(first[n], sketches[n], DRIFT_TOLERANCE))
-        names = self._comm.all_gather_object(next(apart, ""))
-        if self.fired or not any(names):
+        compared = {name: sketches[name] for name in self._params if name in sketches}
+        different, _ = compare_by_name(compared, self._comm, same=_are_close)
+        if self.fired or not different:
             return
         self.fired = True
-        rank = next(rank for rank, name in enumerate(names) if name)
-        fact = f"{names[rank]!r} differs between {self._noun} 0 and {self._noun} {rank}"
-        if id(self._params[names[rank]]) in self._reduced:
+        name, rank = min(different.items(), key=itemgetter(1))
+        fact = f"{name!r} differs between {self._noun} 0 and {self._noun} {rank}"
+        if id(self._params[name]) in self._reduced:
             text = f"the ranks have different models: a weight of {fact}. {CAUSES}"
             self._faults.note("different_models", text, Disagreement)
         elif self._comm.rank in (0, rank) and not refusals.is_allowed("different_models"):
             warn(f"parameter {fact}. {UNREDUCED}")  # it may be meant to, like a head for each rank
+
+
+def _are_close(first: torch.Tensor, second: torch.Tensor) -> bool:
+    return are_close(first, second, DRIFT_TOLERANCE)
 
 
 def _can_sum(param: torch.Tensor) -> bool:

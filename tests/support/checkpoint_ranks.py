@@ -5,6 +5,7 @@ raise, the error of the lowest is raised, with all of them as its `all_ranks`.
 """
 
 import contextlib
+import functools
 import threading
 
 from patience import PATIENCE
@@ -33,6 +34,10 @@ class ThreadComm:
 
     def broadcast_object(self, o, root=0):
         return self.all_gather_object(o)[root]
+
+    def all_reduce(self, x, op):
+        assert op == "max"
+        return functools.reduce(type(x).maximum, self.all_gather_object(x))
 
     def announce(self, what):
         return contextlib.nullcontext()

@@ -5,6 +5,7 @@ Of the parameters that training keeps equal and their optimizer state, the ranks
 and every byte only if the samples differ. Buffers and other parameters are compared whole.
 """
 
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -15,15 +16,16 @@ from mpitrain.checkpoint import inexact
 from mpitrain.checkpoint.agree import on_all
 from mpitrain.checkpoint.contents import dtensors, per_rank
 from mpitrain.checkpoint.contents.names import clean, unwrapped
-from mpitrain.checkpoint.format import bulk
-from mpitrain.checkpoint.format.layout import BLOCK, quoted
-from mpitrain.checkpoint.format.rawbytes import bytes_of
+from mpitrain.checkpoint.contents.state import State
+from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.checkpoint.storage.directory import LOG
+from mpitrain.comm.comparison import compare_by_name
 from mpitrain.errors import Disagreement, SaveFailed
 from mpitrain.utils.checkpointable import traits_of
-from mpitrain.utils.digests import sketch_digest
+from mpitrain.utils.digests import differing_ranks, exact_digest, sketch_digest
 from mpitrain.utils.dtensors import shard_position
 from mpitrain.utils.optimizer_list import parameters_of
+from mpitrain.utils.protocols import Group
 from mpitrain.utils.refusals import is_allowed
 from mpitrain.utils.subclasses import data_of, is_quantized, plain_values
 
@@ -41,18 +43,18 @@ class ShardGroup(NamedTuple):
     position: str  # of the shards in the mesh
 
 
-def samples(state: Any, size: int, parts: Mapping[str, Any]) -> dict[Any, int]:
-    """Return a checksum for each group of tensors that other ranks should hold too. Local."""
+def samples(state: State, size: int, model: Any, optimizer: Any) -> dict[Any, int]:
+    """Return a digest for each group of tensors that other ranks should hold too. Local."""
     if size == 1:
         return {}
     pairs = zip(state.entries, state.sources, strict=True)
     weights = {id(tensor) for entry, tensor in pairs if entry.path.startswith("/model/")}
-    whole = _find_unsampled(state, _kept_equal(parts["model"], parts["optimizer"], size))
+    whole = _find_unsampled(state, _kept_equal(model, optimizer, size))
     groups = _group_tensors(state, size)
     return {group: _sample(values, weights, whole) for group, values in groups.items()}
 
 
-def _group_tensors(state: Any, size: int) -> dict[Any, list[Any]]:
+def _group_tensors(state: State, size: int) -> dict[Any, list[Any]]:
     """Return the values that other ranks should hold too, under these keys:
 
     - "replicated": the tensors of which the save takes one copy
@@ -84,7 +86,7 @@ def _find_shard_group(tensor: Any, first_path: str, size: int) -> ShardGroup | N
     return None
 
 
-def _find_unsampled(state: Any, kept_equal: set[str]) -> set[int]:
+def _find_unsampled(state: State, kept_equal: set[str]) -> set[int]:
     """Return the ids of the tensors to compare whole: buffers, and what nothing keeps equal."""
     ids = {id(tensor) for buffer in state.buffers.values() for tensor in data_of(buffer)}
     for entry, tensor in zip(state.entries, state.sources, strict=True):
@@ -110,7 +112,7 @@ def _kept_equal(model: Any, optimizer: Any, size: int) -> set[str]:
     return {quoted(clean(name)) for name, x in named if id(x) in ids and x.requires_grad}
 
 
-def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
+def separate(comm: Group, state: State, sampled: list[dict[Any, int]]) -> list[str]:
     """Make `state` save per rank what differs, and return its paths. Collective.
 
     Buffers are not among the paths, because a forward pass may update them on each rank.
@@ -125,12 +127,12 @@ def separate(comm: Any, state: Any, sampled: list[dict[Any, int]]) -> list[str]:
 
 
 def _find_differing_groups(sampled: list[dict[Any, int]]) -> set[Any]:
-    """Return the groups whose checksum is not the same on all ranks that have them."""
-    checksums: dict[Any, set[int]] = {}
-    for rank_samples in sampled:
-        for group, value in rank_samples.items():
-            checksums.setdefault(group, set()).add(value)
-    return {group for group, values in checksums.items() if len(values) > 1}
+    """Return the groups whose digest is not the same on all ranks that have them."""
+    digests = defaultdict(list)
+    for of_rank in sampled:
+        for group, digest in of_rank.items():
+            digests[group].append(digest)
+    return {group for group, by_rank in digests.items() if differing_ranks(by_rank)}
 
 
 def _check_shards(differing_groups: set[Any]) -> None:
@@ -149,7 +151,7 @@ def _check_shards(differing_groups: set[Any]) -> None:
         )
 
 
-def _separate_replicated(comm: Any, state: Any) -> list[str]:
+def _separate_replicated(comm: Group, state: State) -> list[str]:
     """Give each replicated tensor that differs a row per rank; return their paths. Collective.
 
     The tensor's own path then holds the values of rank 0.
@@ -168,7 +170,7 @@ def _separate_replicated(comm: Any, state: Any) -> list[str]:
     return paths
 
 
-def _separate_buffers(comm: Any, state: Any, differing_groups: set[Any]) -> None:
+def _separate_buffers(comm: Group, state: State, differing_groups: set[Any]) -> None:
     """Add a row per rank with the buffers that differ, if any do. Collective."""
     names = set()
     if "buffers" in differing_groups:
@@ -181,13 +183,12 @@ def _separate_buffers(comm: Any, state: Any, differing_groups: set[Any]) -> None
         state.add_rows(per_rank.BUFFERS, row, comm.all_gather_object(row.nbytes))
 
 
-def report(paths: list[str], parts: Mapping[str, Any], size: int) -> bool:
+def report(paths: list[str], model: Any, optimizer: Any, size: int) -> bool:
     """Log the `paths` of tensors that differ; warn, and return True, if replicas have diverged.
 
     Some parameters may be each rank's own, but not those that training keeps equal. Most of them
     may, as with experts, if the optimizer's state shows that an equal one is trained too.
     """
-    model, optimizer = parts["model"], parts["optimizer"]
     named = () if model is None else unwrapped(model).named_parameters()
     trained = {quoted(clean(name)): param for name, param in named if param.requires_grad}
     differing = trained.keys() & {path.removeprefix("/model/") for path in paths}
@@ -212,27 +213,26 @@ def _group_of(buffer_name: str) -> str:
     return kind if kind in per_rank.STATISTICS else "buffers"
 
 
-def _compare(comm: Any, values: Mapping[Any, Any]) -> list[Any]:
+def _compare(comm: Group, values: Mapping[Any, Any]) -> list[Any]:
     """Return the keys whose values are not those of rank 0 on some rank. Collective."""
     own: dict[Any, int] = {}
-    on_all(comm, lambda: own.update({key: checksum(x) for key, x in values.items()}), SaveFailed)
-    first = comm.broadcast_object(own)
-    flags = comm.all_gather_object(bytes(own.get(key) != crc for key, crc in first.items()))
-    return [key for key, *differs in zip(first, *set(flags), strict=True) if any(differs)]
+    on_all(comm, lambda: own.update({key: digest_of(x) for key, x in values.items()}), SaveFailed)
+    different, missing = compare_by_name(own, comm)
+    return sorted(different.keys() | missing)
 
 
-def checksum(value: Any) -> int:
-    if is_quantized(value):
+def digest_of(value: Any) -> int:
+    """Return the digest of any value in a state dict. Raises UsageError if it cannot be saved."""
+    if is_quantized(value):  # it stays on its device
         return sketch_digest(value)
-    if not isinstance(value, torch.Tensor):
-        return per_rank.Row(value, "/model").digest
-    data = bytes_of(plain_values(value), 0, value.nbytes) if value.nbytes else b""
-    return hash((*value.shape, *bulk.sums(data, BLOCK)))
+    if isinstance(value, torch.Tensor):
+        return exact_digest(value)
+    return per_rank.Row(value, "/model").digest
 
 
 @torch.no_grad()
 def _sample(values: list[Any], weights: set[int], whole: set[int]) -> int:
-    """Return a checksum of a part of each tensor, with few copies from a device.
+    """Return a digest of a part of each tensor, with few copies from a device.
 
     weights: The ids of the model's tensors. Of its matrices, such as embeddings, every row counts.
     whole: The ids of the tensors of which every element counts.
@@ -257,4 +257,5 @@ def _sample(values: list[Any], weights: set[int], whole: set[int]) -> int:
         elif tensor.ndim != 1:
             tensor = tensor.view(count)
         pieces.setdefault((tensor.device, tensor.dtype, tensor.ndim), []).append(tensor)
-    return hash(tuple(map(checksum, [*others, *map(torch.cat, pieces.values())])))
+    joined = [torch.cat(alike) for alike in pieces.values()]
+    return exact_digest([digest_of(value) for value in others + joined])

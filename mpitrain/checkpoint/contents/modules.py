@@ -18,7 +18,7 @@ from torch.nn.parameter import is_lazy
 
 from mpitrain.checkpoint.contents import dtensors, names, quantized_shards
 from mpitrain.checkpoint.contents.callables import with_callables, without_callables
-from mpitrain.checkpoint.contents.differing import checksum
+from mpitrain.checkpoint.contents.differing import digest_of
 from mpitrain.checkpoint.contents.names import loads_as_module
 from mpitrain.checkpoint.format import wrappers
 from mpitrain.checkpoint.format.tree import decode
@@ -323,7 +323,7 @@ def _should_restore(altered: list[AlteredEntry], module: Module, current: Any) -
 def _fingerprint(value: Any) -> Fingerprint:
     try:
         local = dtensors.local_tensor(value) if dtensors.is_dtensor(value) else value
-        return Fingerprint(getattr(value, "shape", None), checksum(without_callables(local)))
+        return Fingerprint(getattr(value, "shape", None), digest_of(without_callables(local)))
     except (ValueError, RuntimeError):  # lazy, on the meta device, or nothing that could be saved
         return Fingerprint(shape=None, checksum=None)
 
