@@ -49,8 +49,9 @@ SECTIONS = {  # names below `mpitrain`
     "Errors": "allow errors",
 }
 RETURNED = {"Communicator", "Work", "Bound", "Traffic", "DDPState", "FSDPState"}  # not constructed
+BASE_OF_STATES = "optim.hooks.registered.RegisteredState"  # it defines their members
 INTERNAL = re.compile(  # members that only mpitrain calls
-    "_(?!_call__).*|chosen|fail|gradients|lane|note_step|retire|check_state_dict"
+    "_(?!_call__).*|chosen|coordinator|fail|gradients|lane|note_step|retire|check_state_dict"
     "|follow|follow_scheduler|exchange|forward|listen|.*communication_state"
     "|duplicate|subgroup|thread_safe"
     "|of|(begin|end|abort)_training|should_(stop|save)|is_stop_requested|expect_exit|resumed"
@@ -80,9 +81,7 @@ def find(path: str) -> Definition:
 
 def members(path: str) -> dict[str, Definition]:
     """Return the documented members that a program uses. Of methods, it only sets the options."""
-    node = find(
-        path.replace("DDPState", "optim.hooks.registered.RegisteredMethod")
-    )  # it inherits them
+    node = find(re.sub("DDPState|FSDPState", BASE_OF_STATES, path))
     if isinstance(node, ast.FunctionDef) or is_dataclass(node) or path.endswith("Strategy"):
         return {}
     defined = [x for x in node.body if isinstance(x, ast.ClassDef | ast.FunctionDef)]

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from mpitrain.checkpoint.contents import rng
 from mpitrain.comm.replicas import average_differing
-from mpitrain.optim.hooks.registered import RegisteredMethod
+from mpitrain.optim.method.method import Method
 from mpitrain.utils.subclasses import address_of
 
 from .framework import callbacks
@@ -24,7 +24,7 @@ class AveragingScope:
     epoch would otherwise repeat its order. `local` says whether there is a synchronizer.
     """
 
-    def __init__(self, trainer: Any, method: RegisteredMethod, local: bool) -> None:
+    def __init__(self, trainer: Any, method: Method, local: bool) -> None:
         self._trainer = trainer
         self._method = method
         self._local = local
@@ -66,8 +66,8 @@ class AveragingScope:
         self._own = {}
         self._average(self._derived())
         with rng.preserved():
-            if keep_divided or self._method._strategy.state.stays_divided:
-                return self._method._state_for_writers()
+            if keep_divided or self._method.state.stays_divided:
+                return self._method.state_for_writers()
             return self._method.full_state_dict()
 
     def synchronize(self) -> None:
@@ -82,7 +82,7 @@ class AveragingScope:
 
     def _average(self, tensors: Mapping[str, Tensor]) -> None:
         if self._local:
-            average_differing(tensors, self._method._strategy.communication.metered_comm)
+            average_differing(tensors, self._method.communication.metered_comm)
 
     def _derived(self) -> dict[str, Tensor]:
         """Return the weights in the callbacks' states, such as moving averages."""

@@ -51,6 +51,7 @@ from mpitrain.comm.stopping import begin_training
 from mpitrain.errors import NotInThisVersion, SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
+from mpitrain.optim.lookup import method_of
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.ending import Ending
@@ -313,9 +314,11 @@ class MPITrainStrategy(DDPStrategy):
         self._accumulation = trainer.accumulate_grad_batches
         self.method = self._register()
         if self.method is not None:
-            self.method._strategy.exit_check.disable()
+            method_of(self.method).exit_check.disable()
             has_synchronizer = self._synchronized is not None
-            self._averaging = AveragingScope(trainer, self.method, local=has_synchronizer)
+            self._averaging = AveragingScope(
+                trainer, method_of(self.method), local=has_synchronizer
+            )
         self._settings = restart.describe(trainer)
         self._limits = restart.describe_limits(trainer)
 
@@ -526,7 +529,7 @@ class MPITrainStrategy(DDPStrategy):
                 "dropping the checkpoint's method state: this run has no compressor or synchronizer"
             )
             return
-        state = self.method._strategy.state
+        state = method_of(self.method).state
         stays_divided = self.keep_divided or state.stays_divided
         with state.keeping_pieces() if stays_divided else nullcontext():
             self.method.load_state_dict(method_state)

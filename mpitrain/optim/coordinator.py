@@ -1,21 +1,18 @@
-"""Builds and releases everything that depends on an optimizer's ranks and parameter list."""
+"""Reduces the gradients and runs the update for one parameter list of a `DistributedOptimizer`."""
+
+from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
-from contextlib import ExitStack
-from types import SimpleNamespace
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
 from typing import Any
 
 import torch
-from torch.nn.parameter import is_lazy
 from torch.utils.hooks import unserializable_hook
 
-from mpitrain import compressors, trace
-from mpitrain.comm import replicas
+from mpitrain import trace
 from mpitrain.comm.announcing import FirstStep
-from mpitrain.comm.comparison import check_equal
-from mpitrain.compressors.stats import Meter
-from mpitrain.errors import UsageError
 from mpitrain.executors.engine.control import Control
 from mpitrain.gradients import left_behind
 from mpitrain.gradients import schedule as schedules
@@ -29,155 +26,100 @@ from mpitrain.gradients.rows import exchange_rows, sparse_parameters
 from mpitrain.optim import updates
 from mpitrain.optim.consistency import ConsistencyCheck
 from mpitrain.optim.double_reduction import DoubleReduction
+from mpitrain.optim.history import OptimizerHistory
 from mpitrain.optim.hooks.discarded_gradients import all_cleared
 from mpitrain.optim.joining import Joining
-from mpitrain.optim.method.strategy import Strategy
-from mpitrain.optim.options import (
-    DEFERRED,
-    Options,
-    check_combination,
-    check_no_optimizer_in_backward,
-    check_storage,
-)
+from mpitrain.optim.method.entry_point import EntryPoint
+from mpitrain.optim.method.method import Method
+from mpitrain.optim.method.method_weights import MethodWeights
+from mpitrain.optim.method.state_format import WholeFormat
+from mpitrain.optim.model_tensors import ModelTensors
+from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.same_batches import SameBatchesCheck
 from mpitrain.optim.sync_batch_norm_check import SyncBatchNormCheck
 from mpitrain.optim.updates import heap
-from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
-from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.utils.optimizer_list import parameters_of
+from mpitrain.runtime import steps as process_steps
 from mpitrain.utils.protocols import Comm
-from mpitrain.utils.subclasses import data_of
 from mpitrain.utils.torch_compat import disable_dynamo, never_compile
 
 Closure = Callable[[], Any]  # as for a torch optimizer's `step`
+_open: weakref.WeakValueDictionary[int, Coordinator] = weakref.WeakValueDictionary()  # by id
 
 
-class ModelTensors:
-    """The tensors of this rank's replica, a model and its optimizer, at one moment."""
+class Coordinator(EntryPoint):
+    """The `EntryPoint` of a `DistributedOptimizer`, with all that depends on its parameter list.
 
-    def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> None:
-        self.optimizer = optimizer
-        self.model = model
-        self.params = parameters_of(optimizer)
-        self.names = replicas.names(model, self.params)
-        self.ids = set(map(id, self.params))
-        self.group_count = len(optimizer.param_groups)
-        self.parameters = dict(model.named_parameters())
-        self.parameters.update(zip(self.names, self.params, strict=True))
-        self.tensors: dict[str, torch.Tensor] = {**self.parameters, **dict(model.named_buffers())}
-        self.lazy = {name for name, tensor in self.tensors.items() if is_lazy(tensor)}
-
-    def check(self, options: Options, size: int) -> None:
-        """Raise UsageError if these tensors cannot be trained with `options` on `size` ranks."""
-        check_combination(options, self.optimizer)  # again, because groups may have been added
-        traits_of(options["synchronizer"]).check(size, options["compressor"])
-        in_model = set(map(id, self.model.parameters()))
-        if any(is_lazy(p) and id(p) not in in_model for p in self.params):
-            raise UsageError("the optimizer has a lazy parameter that is not in the model; add it")
-        if size > 1:
-            check_no_optimizer_in_backward(dict(zip(self.names, self.params, strict=True)))
-            check_storage({name: data_of(x)[0] for name, x in self.parameters.items()})
-            if options["compressor"] is not None:  # raises for a pattern without a match
-                compressors.assign_compressors(options["compressor"], self.shaped(), self.names)
-
-    def shaped(self) -> list[torch.nn.Parameter]:
-        """Return `params` with an empty, frozen placeholder for each uninitialized one."""
-        return [
-            torch.nn.Parameter(torch.empty(0, device=p.device), False) if is_lazy(p) else p
-            for p in self.params
-        ]
-
-    def compare_with_other_ranks(self, options: Options, comm: Comm, first_group: int = 0) -> None:
-        """Raise Disagreement if ranks differ, in hyperparameters only from `first_group` on."""
-        groups = [
-            group if number >= first_group else {"params": group["params"]}
-            for number, group in enumerate(self.optimizer.param_groups)
-        ]
-        optimizer = SimpleNamespace(param_groups=groups) if first_group else self.optimizer
-        check_equal(replicas.facts(self.model, optimizer, self.names, options), comm)
-
-    def new_tensors(self, old: "ModelTensors | None" = None) -> dict[str, torch.Tensor]:
-        """Return the initialized tensors that were lazy in `old`, or not in its optimizer."""
-        initialized = {name: x for name, x in self.tensors.items() if name not in self.lazy}
-        if old is None:
-            return initialized
-        added = self.ids - old.ids
-        return {
-            name: tensor.data  # a write to `data` does not invalidate a graph
-            for name, tensor in initialized.items()
-            if name in old.lazy or id(tensor) in added
-        }
-
-
-class Coordinator:
-    """The parts of a `DistributedOptimizer` that depend on its parameter list.
-
-        strategy       the compressor and the synchronizer: what is sent, and when
+        method         the compressor and the synchronizer: what is sent, and when
         gradients      fills the buckets in backward, and leaves the averages in `p.grad`
         update         runs the wrapped optimizer: at once, deferred or sharded
         autotuner      chooses the schedule and the bucket assignment
         joining        lets ranks without batches follow the others
         consistency    what the ranks compare after each round
 
-    The constructor is collective and needs equal replicas. The method `on_lazy_init` is held
-    weakly, and called when a lazy module has created its parameters. `release()` removes the hooks
-    and returns the channels without communicating; it also runs when this object is collected.
+    The constructor is collective and needs equal replicas. Releasing the method removes all hooks.
+
+    Args:
+        on_lazy_init: A bound method, held weakly, for when a lazy module has got its parameters.
+        on_release: Likewise, for when the method is released.
     """
+
+    wraps_optimizer = True
 
     def __init__(
         self,
         replica: ModelTensors,
         comm: Comm,
         options: Options,
-        sync: SchedulerSync,
+        history: OptimizerHistory,
         on_lazy_init: Callable[[], object],
-        meter: Meter | None = None,
+        on_release: Callable[[], object],
     ) -> None:
-        self.replica = replica
-        self._cleanup = ExitStack()  # no callback may refer to this object
-        self.release = weakref.finalize(self, self._cleanup.close)
-        self.release.atexit = False
         options = _with_usable_schedule(options, replica)
         schedule = schedules.AUTO if options["schedule"] == "auto" else options["schedule"]
         params = replica.shaped()
+        optimizer = replica.optimizer
+        sync = history.scheduler_sync
+        self.replica = replica
+        self._comm = comm
+        self._history = history
+        self._on_release = weakref.WeakMethod(on_release)
 
         self.same_batches = SameBatchesCheck(params, comm)  # its hooks must run before `hooks`
-        self._cleanup.callback(self.same_batches.close)
         hooks = Hooks(params)
-        self.strategy = Strategy(
+        shared = dict(replica.model.named_parameters())
+        self.method = method = Method(
+            entry_point=self,
             comm=comm,
-            model=replica.model,
-            optimizer=replica.optimizer,
-            params=params,
-            names=replica.names,
+            weights=MethodWeights(replica.model, replica.names, params, shared),
+            optimizer=optimizer,
             options=options,
-            sync=sync,
-            set_hooks=hooks.feed,
-            cleanup=self._cleanup,
-            others=dict(replica.model.named_parameters()),
-            meter=meter,
+            scheduler_sync=sync,
+            reduce_gradients=hooks.feed,
+            state_format=WholeFormat(),
+            meter=history.meter,
         )
-        control = (
-            None if self.strategy.communication.between_nodes else comm.control
-        )  # it spans all ranks
+        method.cleanup.callback(self.same_batches.close)
+        # The control all-reduce spans all ranks, so a backward within a node must not start it.
+        control = None if method.communication.between_nodes else comm.control
+        self._bucket_queue = method.communication.channel.lane  # how `Control` knows our channel
         self.gradients = self._create_reducer(params, schedule, options["bucket_bytes"], control)
         self.changes = ChangeTracker(self.gradients, control)
         self.update = self._create_update(schedule, options["shard_state"])
-        self.autotuner = self._create_autotuner(comm, options, schedule)
-        self.joining = Joining(
-            replica.optimizer, self.gradients, comm, replica.model, self.strategy.rounds, sync
-        )
+        self.autotuner = self._create_autotuner(options, schedule)
+        self.joining = Joining(optimizer, self.gradients, comm, replica.model, method.rounds, sync)
         self.consistency = ConsistencyCheck(
-            replica.optimizer,
-            self.gradients,
-            comm,
-            sync,
-            self.strategy.drift,
-            self.strategy.user_options,
+            optimizer, self.gradients, comm, sync, method.drift, method.user_options
         )
-        self.first_step: FirstStep | None = FirstStep(comm)
+        self._first_step: FirstStep | None = FirstStep(comm)
+
         self._attach_gradient_hooks(hooks)
-        self._watch_model(comm, on_lazy_init)
+        method.watch_model(replica.model, "optimizer")
+        self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
+        self._double_reduction = self._watch_for_ddp(comm)
+        self._watch_batch_norms()
+        if method.sees_discards:
+            self._watch_for_zeroed_gradients()
+        _open[id(self)] = self
 
     def _create_reducer(
         self,
@@ -186,21 +128,21 @@ class Coordinator:
         bucket_bytes: int | str,
         control: Control | None,
     ) -> Gradients:
-        strategy = self.strategy
-        channel = strategy.communication.channel
-        group = strategy.communication.gradient_comm
-        layout = (
-            updates.layout(schedule, group.size, strategy.communication.on_device) | strategy.layout
-        )
+        communication = self.method.communication
+        channel = communication.channel
+        group = communication.gradient_comm
+        layout = updates.layout(schedule, group.size, communication.on_device)
+        if communication.gradient_codecs:  # the flags stay dense, and a bucket is sent whole
+            layout |= {"codes": communication.gradient_codecs, "apart": True, "part": inf}
         return Gradients(
             params,
             self.replica.names,
             lane=channel,
-            transport=strategy.communication.transport,
+            transport=communication.transport,
             schedule=schedules.TABLE[schedule],
             limit=BUCKET_BYTES if bucket_bytes == "auto" else bucket_bytes,
             on_begin=control.start if control else lambda: None,
-            buffers=strategy.communication.buffers,
+            buffers=communication.buffers,
             sparse=sparse_parameters(self.replica.model, params),
             rows=lambda sparse: exchange_rows(sparse, channel, group.rank, group.size),
             place=(group.rank, group.size),
@@ -210,20 +152,20 @@ class Coordinator:
 
     def _create_update(self, schedule: str, shard_state: bool | None) -> Any:
         replica = self.replica
-        strategy = self.strategy
-        comm = strategy.communication.metered_comm
+        communication = self.method.communication
+        comm = communication.metered_comm
         update = updates.make(
             schedule, replica.optimizer, self.gradients, replica.model, comm, shard_state
         )
         detach = update.detach if comm.size > 1 else lambda: None
-        self._cleanup.callback(
-            strategy.communication.gradient_comm.retire, strategy.communication.channel, detach
-        )
+        retire = communication.gradient_comm.retire
+        self.method.cleanup.callback(retire, communication.channel, detach)
         return update
 
-    def _create_autotuner(self, comm: Comm, options: Options, schedule: str) -> Trials:
+    def _create_autotuner(self, options: Options, schedule: str) -> Trials:
+        comm = self._comm
         # Autotuning uses the host's clock, and over NCCL the host does not wait.
-        can_time = not self.strategy.communication.over_nccl
+        can_time = not self.method.communication.over_nccl
         return Trials(
             self.gradients,
             schedule=options["schedule"] if can_time else schedule,
@@ -234,42 +176,37 @@ class Coordinator:
         )
 
     def _attach_gradient_hooks(self, hooks: Hooks) -> None:
-        strategy = self.strategy
+        method = self.method
         if trace.started():  # before the gradient hooks, which wait at the end of backward
-            self._cleanup.callback(Phases(self.replica.model).detach)
-        self._cleanup.callback(hooks.detach)
-        reduces_in_backward = strategy.communication.between_nodes or not strategy.rounds.local
-        if reduces_in_backward and strategy.communication.gradient_comm.size > 1:
+            method.cleanup.callback(Phases(self.replica.model).detach)
+        method.cleanup.callback(hooks.detach)
+        reduces_in_backward = method.communication.between_nodes or not method.rounds.local
+        if reduces_in_backward and method.communication.gradient_comm.size > 1:
             hooks.attach(self.gradients)
 
-    def _watch_model(self, comm: Comm, on_lazy_init: Callable[[], object]) -> None:
-        self.strategy.watch_model(self.replica.model, "optimizer")
-        self._watch_lazy_modules(weakref.WeakMethod(on_lazy_init))
-        self._watch_for_ddp(comm)
-        if comm.size > 1:
+    def _watch_batch_norms(self) -> None:
+        if self._comm.size > 1:
             norms = SyncBatchNormCheck(self.replica.parameters.values(), self.replica.model)
-            self._cleanup.callback(norms.close)
-        if self.strategy.sees_discards:
-            self._watch_for_zeroed_gradients()
+            self.method.cleanup.callback(norms.close)
 
     def _watch_for_zeroed_gradients(self) -> None:
         """Discard residuals after `model.zero_grad(set_to_none=False)`, which we do not see."""
         reference = weakref.ref(self)
 
         def hook(_: torch.Tensor) -> None:  # runs before the gradient is accumulated
-            if (parts := reference()) is not None:
-                gradients = parts.gradients
+            if (coordinator := reference()) is not None:
+                gradients = coordinator.gradients
                 if gradients.settled and not gradients.open and all_cleared(gradients.params):
-                    parts.strategy.zero_grad()
+                    coordinator.method.discard_backward()
 
         wrapped = unserializable_hook(never_compile(hook))
         for param in (param for param in self.gradients.params if param.requires_grad):
-            self._cleanup.callback(param.register_hook(wrapped).remove)
+            self.method.cleanup.callback(param.register_hook(wrapped).remove)
 
-    def _watch_for_ddp(self, comm: Comm) -> None:
+    def _watch_for_ddp(self, comm: Comm) -> DoubleReduction:
         ranks = comm.job_ranks
         replica = self.replica
-        self.double_reduction = DoubleReduction(
+        check = DoubleReduction(
             "mt.DistributedOptimizer",
             replica.params,
             ranks,
@@ -277,8 +214,9 @@ class Coordinator:
             replica.model,
             self.gradients,
         )
-        close = weakref.WeakMethod(self.double_reduction.close)  # it refers to the model
-        self._cleanup.callback(_call_if_alive, close)
+        close = weakref.WeakMethod(check.close)  # it refers to the model
+        self.method.cleanup.callback(_call_if_alive, close)
+        return check
 
     def _watch_lazy_modules(self, callback: weakref.WeakMethod[Any]) -> None:
         def hook(module: torch.nn.Module, args: object) -> None:  # runs after torch's own
@@ -286,7 +224,13 @@ class Coordinator:
 
         for name in {name.rpartition(".")[0] for name in self.replica.lazy}:
             module = self.replica.model.get_submodule(name)
-            self._cleanup.callback(left_behind.before(module, disable_dynamo(hook)).remove)
+            self.method.cleanup.callback(left_behind.before(module, disable_dynamo(hook)).remove)
+
+    def continue_from(self, old: Coordinator) -> None:
+        """Take over the state of a finished Coordinator with other parameters."""
+        self.method.continue_from(old.method)
+        self._double_reduction.found = old._double_reduction.found
+        self.gradients.syncing = old.gradients.syncing
 
     # -- a training step -------------------------------------------------------------------------
 
@@ -296,15 +240,22 @@ class Coordinator:
         if gradients.attendance.joining:  # ranks without batches need the gradients too
             gradients.settle()
             self.joining.begin_step()
-        return self.strategy.before_step(closure, reduced=lambda: gradients.settled)
+        return self.method.before_step(closure, reduced=lambda: gradients.settled)
 
-    def update_parameters(self, closure: Closure | None, amp: dict[str, Any]) -> Any:
-        """Average the gradients unless backward has, and run the wrapped optimizer's `step`.
-
-        `Whole.step` in `updates` does both, or its deferred or sharded form. A synchronizer may
-        wrap that call. `amp` holds the attributes that a GradScaler sets on the optimizer.
-        """
-        return self.strategy.update(self.update.step, closure, amp)
+    def end_round(self) -> None:
+        """Do what all ranks do together after a round. In `join`, also those without batches."""
+        method = self.method
+        buffers = method.communication.buffers
+        if buffers.enabled:
+            buffers.update()
+        # The control all-reduce carries requests to stop or to save. The next one, a round later,
+        # compares this checksum.
+        checksum = self.consistency.checksum(method.rounds)
+        self._comm.control.finish(self._bucket_queue, checksum)
+        self.same_batches.compare(method.faults)
+        self._history.save_requests.end_round()
+        if not (self.autotuner.over or method.rounds.local):
+            self.autotuner.step()
 
     def mark_gradients_used(self) -> None:
         """End the step for the parts that follow gradients. Their checks need no message."""
@@ -312,44 +263,77 @@ class Coordinator:
         self.gradients.changed()
         self.gradients.interruption.ranks.clear()
         self.changes.note()
-        if self.strategy.needs_scale:
+        if self.method.needs_scale:
             self.consistency.check_scaler_known()
-        self.end_first_step()
+        self._end_first_step()
 
-    def end_first_step(self) -> None:
-        """Stop extending the timeout for the first step."""
-        if self.first_step is not None:
-            self.first_step.end()
-            self.first_step = None
+    def count_step(self) -> None:
+        """Advance the step count, and tell those that report on the run's progress."""
+        history = self._history
+        rounds = self.method.rounds
+        history.steps += rounds.pop_steps() if rounds.asynchronous else 1
+        self._comm.note_step(history.steps)  # for the watchdog's status page
+        process_steps.made += 1  # for the launcher; it counts the calls of all optimizers
+        trace.step(history.steps)
 
     def discard_gradients(self) -> None:
         """Forget the backward passes after the last step, before the gradients are cleared."""
         self.gradients.end_early()
         self.gradients.changed()
         self.joining.cleared = True
-        self.strategy.zero_grad()
+        self.method.discard_backward()
 
-    # -- saving, rebuilding and closing ----------------------------------------------------------
+    def _end_first_step(self) -> None:
+        """Stop extending the timeout for the first step."""
+        if self._first_step is not None:
+            self._first_step.end()
+            self._first_step = None
 
-    def pin_buckets(self) -> None:
-        """Before a save, stop tuning the buckets if results depend on them. Collective."""
-        comm = self.strategy.communication.gradient_comm
-        sum_order_varies = comm.size > 2 and not getattr(comm, "reproducible", False)
-        if self.strategy.communication.codecs or sum_order_varies:
-            self.autotuner.pin()
+    def catch_up(self, minimum: int = 0) -> int:
+        """Count the steps applied in the background, and return the count, at least `minimum`."""
+        history = self._history
+        if self.method.rounds.asynchronous:
+            history.steps += self.method.rounds.pop_steps()
+        history.steps = max(minimum, history.steps)
+        return history.steps
 
-    def continue_from(self, old: "Coordinator") -> None:
-        """Take over the state of a finished Coordinator with other parameters."""
-        self.strategy.continue_from(old.strategy)
-        self.double_reduction.found = old.double_reduction.found
-        self.gradients.syncing = old.gradients.syncing
+    # -- status ----------------------------------------------------------------------------------
 
-    def finish(self, average: bool) -> None:
-        """Complete everything in flight and gather sharded state. Collective.
+    @property
+    def layout(self) -> dict[str, Any]:
+        layout = self.autotuner.described()
+        layout["settled"] |= self.method.rounds.local  # local steps reduce no gradients
+        return {**layout, "schedule": "wait_free"} if self.update.replaced else layout
 
-        With `average`, optimizer state that differs between ranks is averaged too. Residuals are
-        not, because `close()` drops them.
-        """
+    @property
+    def waited(self) -> float:
+        seconds: float = self.gradients.lane.waited
+        return self._history.waited + seconds
+
+    # -- `EntryPoint` ----------------------------------------------------------------------------
+
+    @property
+    def reduces_twice(self) -> bool:
+        return bool(self._double_reduction.found)
+
+    @contextmanager
+    def synchronizing(self, gradients: bool) -> Iterator[None]:
+        if self._history.steps or gradients:  # before the first step nothing is pending
+            self.gradients.settle(self.changes.unchanged_on_all_ranks)
+        self.gradients.attendance.announce("synchronize", (gradients,))
+        self.update.synchronize(gradients)
+        yield
+        self.catch_up()
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        yield
+        if not self.method.is_plain:  # otherwise a state dict holds no buckets
+            self.pin_buckets()
+
+    @contextmanager
+    def closing(self) -> Iterator[None]:
+        """It also gathers sharded state."""
         groups = self.replica.optimizer.param_groups
         known = self.replica.ids
         all_groups = list(groups)  # updates in flight were computed without the new groups
@@ -359,13 +343,40 @@ class Coordinator:
                 self.gradients.settle(self.changes.unchanged_on_all_ranks)
             self.gradients.end()
             self.update.close()
-            if average:
-                self.strategy.average(residuals=False)
-            else:
-                self.strategy.drain()
+            yield
         finally:
             groups[:] = all_groups
         self.joining.close()
+
+    def detach(self) -> None:
+        """Leave the statistics to the `OptimizerHistory`."""
+        self.catch_up()
+        history = self._history
+        history.waited = self.waited
+        history.traffic = self.method.traffic
+        history.layout = self.layout
+        self._end_first_step()
+        del _open[id(self)]
+        _call_if_alive(self._on_release)
+
+    def pin_buckets(self) -> None:
+        communication = self.method.communication
+        comm = communication.gradient_comm
+        sum_order_varies = comm.size > 2 and not getattr(comm, "reproducible", False)
+        if communication.codecs or sum_order_varies:
+            self.autotuner.pin()
+
+    def bucket_plan(self) -> dict[str, Any]:
+        return self.autotuner.plan(self._comm)
+
+    def resume_plan(self, plan: dict[str, Any] | None) -> None:
+        self.autotuner.resume(plan, self._comm)
+
+
+def open_coordinators() -> list[Coordinator]:
+    """Return those of all open wrappers. Ranks that are threads may change them meanwhile."""
+    coordinators = [reference() for reference in _open.valuerefs()]
+    return [coordinator for coordinator in coordinators if coordinator is not None]
 
 
 def _with_usable_schedule(options: Options, replica: ModelTensors) -> Options:

@@ -3,17 +3,16 @@
 Start with `DistributedOptimizer.__init__` and `DistributedOptimizer.step`. The work of backward is
 done by hooks, which fill buckets and all-reduce them, so that `p.grad` is the average at its end.
 
-A `Coordinator` holds the hooks and all other parts that depend on the parameter list. It is rebuilt
-when that list changes. The wrapper keeps its identity, so that schedulers stay valid, and owns what
-outlasts a rebuild: the step count, the byte counts and the save requests.
+A `Coordinator` holds the hooks and all other parts that depend on the parameter list, among them
+the `Method`. It is rebuilt when that list changes. The wrapper keeps its identity, so that
+schedulers stay valid, and its `OptimizerHistory` outlasts a rebuild.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple, NoReturn, TypedDict
-from weakref import WeakValueDictionary
 
 import torch
 from typing_extensions import Unpack
@@ -22,47 +21,35 @@ from mpitrain import trace
 from mpitrain.comm import comparison, replicas
 from mpitrain.comm.metered import metered
 from mpitrain.comm.world import current
-from mpitrain.compressors.stats import Meter, Traffic
 from mpitrain.errors import UsageError
 from mpitrain.gradients.exchange import Gradients
-from mpitrain.optim.coordinator import Closure, Coordinator, ModelTensors
+from mpitrain.optim.conflicts import close_conflicts, find_conflicts
+from mpitrain.optim.coordinator import Closure, Coordinator
+from mpitrain.optim.history import OptimizerHistory
 from mpitrain.optim.method.dcp_state import USE_STATEFUL, Stateful
-from mpitrain.optim.options import Options, check_momentum, check_options
+from mpitrain.optim.model_tensors import ModelTensors
+from mpitrain.optim.options import check_momentum, check_options
 from mpitrain.runtime import handled
-from mpitrain.runtime import steps as process_steps
 from mpitrain.runtime.preemption.ending import Ending, announce_saves
 from mpitrain.runtime.preemption.signals import polling
 from mpitrain.synchronizers.inner.optimizer_state import compare_state
-from mpitrain.synchronizers.inner.scheduler_sync import SchedulerSync
-from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
-from mpitrain.utils.checkpointable import Checkpointable, CheckpointTraits, CommunicationState
+from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
+from mpitrain.utils.checkpointable import Checkpointable, CommunicationState
 from mpitrain.utils.dynamo import as_called, pauses_compiler
 from mpitrain.utils.optimizer_list import SAVE_PER_RANK, has_known_step
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import never_compile, to_cpu
+from mpitrain.utils.traffic import Traffic
 
-_wrappers: WeakValueDictionary[int, DistributedOptimizer] = WeakValueDictionary()  # by id
+CLOSED = (
+    "this DistributedOptimizer is closed, by close() or by a newer one on the same "
+    "parameters: use that one, or wrap optimizer.inner again"
+)
 
 
 class _NoKeywords(TypedDict):
     """Lets type checkers reject what `**unknown` takes only to suggest the nearest name."""
-
-
-class _SaveRequests:
-    """Tells whether the control all-reduce of the last step has brought a request to save."""
-
-    def __init__(self, comm: Comm) -> None:
-        self.in_last_step = False
-        self._control = comm.control
-        self._seen = comm.control.saves  # it counts the requests for all optimizers of `comm`
-
-    def end_round(self) -> None:
-        self.in_last_step = self._control.saves > self._seen
-        self._seen = self._control.saves
-
-    def continue_round(self) -> None:
-        self.in_last_step = False
 
 
 class _ParameterCheck:
@@ -72,23 +59,23 @@ class _ParameterCheck:
         self._comm = comm
         self._unchecked_steps = 0
 
-    def compare_if_due(self, parts: Coordinator, every: int) -> None:
+    def compare_if_due(self, coordinator: Coordinator, every: int) -> None:
         """Call it after each step. Within a round of local steps, it waits for the round's end."""
-        if parts.strategy.rounds.uneven:
+        if coordinator.method.rounds.uneven:
             return  # the other ranks do not make this step, so their count would differ
         self._unchecked_steps += 1
-        if 0 < every <= self._unchecked_steps and parts.strategy.rounds.in_sync:
-            self._compare(parts)
+        if 0 < every <= self._unchecked_steps and coordinator.method.rounds.in_sync:
+            self._compare(coordinator)
 
-    def compare_after_join(self, parts: Coordinator, every: int) -> None:
+    def compare_after_join(self, coordinator: Coordinator, every: int) -> None:
         """Make up for the comparisons that local steps have left out within `join`."""
-        rounds = parts.strategy.rounds
+        rounds = coordinator.method.rounds
         if every and rounds.local and rounds.in_sync and not rounds.uneven:
-            self._compare(parts)
+            self._compare(coordinator)
 
-    def _compare(self, parts: Coordinator) -> None:
+    def _compare(self, coordinator: Coordinator) -> None:
         self._unchecked_steps = 0
-        gradients = parts.gradients
+        gradients = coordinator.gradients
         comparison.check_equal_bits(gradients.names, gradients.params, self._comm)
 
 
@@ -181,7 +168,16 @@ class DistributedOptimizer(torch.optim.Optimizer):
             check_every=check_every,
             buffers=buffers,
         )
-        self._set_attributes(optimizer, comm or current(), options, scaler)
+        self.inner = optimizer
+        self.comm = comm or current()
+        self.check_every: int = options["check_every"]
+        super().__setstate__({})  # initializes torch's hooks, but no state or groups
+        self._options = options
+        self._coordinator: Coordinator | None = None  # None while this wrapper is closed
+        self._history = OptimizerHistory(optimizer, self.comm, scaler)
+        self._parameter_check = _ParameterCheck(self.comm)
+        self._empty_state_dict: _EmptyStateDict | None = None  # see `_dcp_skipped_state`
+
         replica = ModelTensors(optimizer, model)
         replica.check(options, self.comm.size)
         check_momentum(options, optimizer, self.comm)
@@ -191,31 +187,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         replica.compare_with_other_ranks(options, self.comm)
         self._close_conflicting_wrappers(replica)
         self._broadcast_from_rank_0(replica.new_tensors())
-        self._build_parts(replica)
-        _wrappers[id(self)] = self
-
-    def _set_attributes(
-        self,
-        optimizer: torch.optim.Optimizer,
-        comm: Comm,
-        options: Options,
-        scaler: torch.amp.GradScaler | None,
-    ) -> None:
-        self.inner = optimizer
-        self.comm = comm
-        self.check_every: int = options["check_every"]
-        super().__setstate__({})  # initializes torch's hooks, but no state or groups
-        self.asynchronous = traits_of(options["synchronizer"]).own_pace
-        self.companions = SchedulerSync(optimizer, scaler)
-        self.steps = 0
-        self._options = options
-        self._coordinator: Coordinator | None = None  # None while this wrapper is closed
-        self._in_join = False
-        self._parameter_check = _ParameterCheck(comm)
-        self._save_requests = _SaveRequests(comm)
-        self._meter = Meter(comm.size, comm.nodes, comm.rank)
-        self._waited_before = 0.0  # seconds, with earlier Coordinators
-        self._empty_state_dict: _EmptyStateDict | None = None  # see `_dcp_skipped_state`
+        self._build_coordinator(replica)
 
     # -- a training step -------------------------------------------------------------------------
 
@@ -234,47 +206,21 @@ class DistributedOptimizer(torch.optim.Optimizer):
             UsageError: The optimizer is closed, or all ranks train on the same batches.
         """
         closure = self._adopt_new_parameters(closure)
-        parts = self._parts
+        coordinator = self.coordinator
+        method = coordinator.method
         with trace.span("optimizer"):
-            closure = parts.begin_step(closure)
-            result = parts.update_parameters(closure, amp=vars(self))
-            self._end_round_if_due(parts)
-            parts.mark_gradients_used()
-        self._record_step(parts)
-        self._parameter_check.compare_if_due(parts, every=self.check_every)
-        parts.strategy.faults.raise_noted()
+            closure = coordinator.begin_step(closure)
+            result = method.update(coordinator.update.step, closure, wrapper=self)
+            round_ended = method.commit_and_synchronize()  # without a synchronizer, in each step
+            if round_ended:
+                coordinator.end_round()
+            else:
+                self._history.save_requests.continue_round()
+            coordinator.mark_gradients_used()
+        coordinator.count_step()
+        self._parameter_check.compare_if_due(coordinator, every=self.check_every)
+        method.faults.raise_noted()
         return result
-
-    def _end_round_if_due(self, parts: Coordinator) -> None:
-        """Commit the residuals, and let the synchronizer act. Without one, a step is a round."""
-        round_ended = parts.strategy.commit_and_synchronize()
-        if round_ended:
-            self._end_round()
-        else:
-            self._save_requests.continue_round()
-
-    def _end_round(self) -> None:
-        """Do what all ranks do together after a round. In `join`, also those without batches."""
-        parts = self._parts
-        rounds = parts.strategy.rounds
-        buffers = parts.strategy.communication.buffers
-        if buffers.enabled:
-            buffers.update()
-        # The control all-reduce carries requests to stop or to save. The next one, a round later,
-        # compares this checksum.
-        checksum = parts.consistency.checksum(rounds)
-        self.comm.control.finish(parts.gradients.lane.lane, checksum)
-        parts.same_batches.compare(parts.strategy.faults)
-        self._save_requests.end_round()
-        if not (parts.autotuner.over or rounds.local):
-            parts.autotuner.step()
-
-    def _record_step(self, parts: Coordinator) -> None:
-        """Advance `steps`, and tell those that report on the run's progress."""
-        self.steps += parts.strategy.pop_steps(default=1)
-        self.comm.note_step(self.steps)  # for the watchdog's status page
-        process_steps.made += 1  # for the launcher; it counts the calls of all optimizers
-        trace.step(self.steps)
 
     @never_compile
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -283,14 +229,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
         It communicates only to complete a backward that raised, or to take in a parameter group
         that was added to the wrapped optimizer directly.
         """
-        parts = self._coordinator
-        if parts is None:
+        coordinator = self._coordinator
+        if coordinator is None:
             return self.inner.zero_grad(set_to_none=set_to_none)
-        if len(self.inner.param_groups) != parts.replica.group_count:
-            parts = self._refresh()
-        parts.discard_gradients()
+        if len(self.inner.param_groups) != coordinator.replica.group_count:
+            coordinator = self._refresh()
+        coordinator.discard_gradients()
         self.inner.zero_grad(set_to_none=set_to_none)
-        parts.changes.note()
+        coordinator.changes.note()
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -314,10 +260,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         All ranks must call it, and all get the same norm. It also works with "dear". With local
         steps, each replica clips its own gradients, and gets their norm.
         """
-        return self._parts.update.clip_grad_norm_(max_norm, norm_type)
+        return self.coordinator.update.clip_grad_norm_(max_norm, norm_type)
 
     @never_compile
-    @handled.noting
     def synchronize(self, gradients: bool = True) -> None:
         """Wait until all gradients are averaged and all parameters are updated.
 
@@ -333,16 +278,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Args:
             gradients: False if `p.grad` will not be read, which saves "dear" an all-gather.
         """
-        parts = self._parts
-        if self.steps or gradients:  # before the first step nothing is pending
-            parts.gradients.settle(parts.changes.unchanged_on_all_ranks)
-        parts.gradients.attendance.announce("synchronize", (gradients,))
-        parts.update.synchronize(gradients)
-        if self._in_join:  # ranks without batches follow only the method's own collectives
-            parts.strategy.rounds.finish()
-        else:
-            parts.strategy.model_average.synchronize()
-        self.steps += parts.strategy.pop_steps()
+        self.coordinator.method.synchronize(gradients)
 
     @contextmanager
     def averaged_model(self) -> Iterator[None]:
@@ -361,9 +297,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 loss = evaluate(model)
             ```
         """
-        if self._parts.strategy.rounds.uneven:
-            self.synchronize(gradients=False)
-        with self._parts.strategy.model_average.temporarily():
+        with self.coordinator.method.averaged_model():
             yield
 
     @contextmanager
@@ -378,29 +312,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
             divide: Average over the "active" ranks, or over the whole "world" with zero gradients
                 from the ranks that have finished.
         """
-        parts = self._refresh()
+        coordinator = self._refresh()
         actions = {  # what a rank without batches does when the others announce it
             "step": self.step,
             "zero_grad": self.zero_grad,
-            "synchronize": parts.update.synchronize,
-            "clip": parts.update.clip_grad_norm_,
-            "unscale": lambda *args: parts.gradients.keeper.unscale(*args),
-            "end round": self._end_round,
-            "count": self._advance_steps,
+            "synchronize": coordinator.update.synchronize,
+            "clip": coordinator.update.clip_grad_norm_,
+            "unscale": lambda *args: coordinator.gradients.keeper.unscale(*args),
+            "end round": coordinator.end_round,
+            "count": coordinator.catch_up,
         }
-        was_in_join = self._in_join
-        self._in_join = True
-        try:
-            with parts.joining.context(divide, actions):
+        with coordinator.method.joining():
+            with coordinator.joining.context(divide, actions):
                 yield
-            self._parameter_check.compare_after_join(parts, every=self.check_every)
-        finally:
-            self._in_join = was_in_join
-            parts.strategy.exit_check.clear()  # the end of the block ends the round
-
-    def _advance_steps(self, minimum: int) -> int:
-        self.steps = max(minimum, self.steps + self._parts.strategy.pop_steps())
-        return self.steps
+            self._parameter_check.compare_after_join(coordinator, every=self.check_every)
 
     # -- changing the parameters, and closing ----------------------------------------------------
 
@@ -415,7 +340,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             UsageError: On all ranks, if the group is invalid or belongs to another optimizer.
             Disagreement: On all ranks, if their groups differ.
         """
-        self._check_not_in_join("add_param_group()")
+        self.coordinator.method.check_not_in_join("add_param_group()")
         groups = self.inner.param_groups
         count = len(groups)
         try:
@@ -437,12 +362,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         follow, so it only removes hooks and releases channels, and sharded state is lost.
         """
         if self._coordinator is not None:
-            self._check_not_in_join("close()")
-            try:
-                with self.__checkpoint__().keeping_pieces():  # they are dropped
-                    self._coordinator.finish(average=True)
-            finally:
-                self._release()
+            self._coordinator.method.close()
 
     def __enter__(self) -> DistributedOptimizer:
         return self
@@ -451,69 +371,59 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if error_type is None:
             self.close()
         elif self._coordinator is not None:
-            self._coordinator.strategy.exit_check.clear()
-        self._release()
+            self._coordinator.method.exit_check.clear()
+            self._coordinator.method.release()
 
     @property
-    def _parts(self) -> Coordinator:
+    def coordinator(self) -> Coordinator:
+        """The present parts. They are internal, and replaced when parameters are added."""
         if self._coordinator is None:
-            raise UsageError(
-                "this DistributedOptimizer is closed, by close() or by a newer one on the same "
-                "parameters: use that one, or wrap optimizer.inner again"
-            )
+            raise UsageError(CLOSED)
         return self._coordinator
 
     def _broadcast_from_rank_0(self, tensors: dict[str, torch.Tensor]) -> None:
-        replicas.broadcast_parameters(tensors, metered(self.comm, self._meter))
+        replicas.broadcast_parameters(tensors, metered(self.comm, self._history.meter))
 
-    def _build_parts(self, replica: ModelTensors) -> None:
+    def _build_coordinator(self, replica: ModelTensors) -> Coordinator:
         self._coordinator = Coordinator(
             replica,
             self.comm,
             self._options,
-            sync=self.companions,
+            self._history,
             on_lazy_init=self._refresh,
-            meter=self._meter,
+            on_release=self._drop_coordinator,
         )
+        return self._coordinator
 
-    def _release(self) -> None:
-        """Drop the Coordinator, and keep its statistics. Local."""
-        parts = self._coordinator
-        if parts is None:
-            return
-        self.steps += parts.strategy.pop_steps()
-        self._waited_before = self.waited
-        self._last_traffic = self.traffic
-        self._last_layout = self.layout
+    def _drop_coordinator(self) -> None:
         self._coordinator = None
-        parts.end_first_step()
-        parts.release()
 
     def _rebuild(self, replica: ModelTensors) -> None:
         """Replace the Coordinator by one for `replica`. Collective."""
-        old = self._parts
-        old.finish(average=False)
-        self._release()
+        old = self.coordinator
+        with old.closing():
+            old.method.drain()
+        old.method.release()
         self._broadcast_from_rank_0(replica.new_tensors(old.replica))
-        self._build_parts(replica)
-        self._parts.continue_from(old)
+        self._build_coordinator(replica).continue_from(old)
 
     def _refresh(self) -> Coordinator:
         """Rebuild if lazy modules were initialized or the wrapped optimizer has new parameters."""
-        old = self._parts.replica
+        old = self.coordinator.replica
         now = ModelTensors(self.inner, old.model)
         added = now.ids - old.ids
         initialized = old.lazy - now.lazy
         if added or initialized:
-            self._check_not_in_join("adding parameters or the first forward of a lazy module")
+            action = "adding parameters or the first forward of a lazy module"
+            self.coordinator.method.check_not_in_join(action)
             self._rebuild(self._checked_replica())
         old.group_count = now.group_count
-        return self._parts
+        return self.coordinator
 
     def _checked_replica(self, change: Callable[[], None] = lambda: None) -> ModelTensors:
         """Apply `change`; return the new tensors, or raise on all ranks if any finds a fault."""
-        old = self._parts.replica
-        rounds = self._parts.strategy.rounds
+        old = self.coordinator.replica
+        rounds = self.coordinator.method.rounds
         if rounds.asynchronous:
             rounds.finish()  # a late asynchronous rank cannot end its step while we block
         own_problem = None
@@ -521,7 +431,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             change()
             replica = ModelTensors(self.inner, old.model)
             replica.check(self._options, self.comm.size)
-            if names := list(self._find_conflicts(replica, has_hooks=self.gradients.attached)):
+            if names := list(find_conflicts(replica, self.gradients.attached, self.coordinator)):
                 raise UsageError(f"{names[0]!r} belongs to another DistributedOptimizer; close it")
         except Exception as error:
             own_problem = f"cannot add parameters on rank {self.comm.rank}: {error}"
@@ -538,11 +448,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Those of lazy modules come with the first forward, which may be that of `closure`. Others
         can be adopted only on a single rank, because backward has not averaged their gradients.
         """
-        parts = self._parts
+        coordinator = self.coordinator
         if closure is not None:
             closure = as_called(closure)
-        has_lazy_modules = bool(parts.replica.lazy)
-        has_new_parameters = not parts.consistency.hyperparameters.follow_groups()
+        has_lazy_modules = bool(coordinator.replica.lazy)
+        has_new_parameters = not coordinator.consistency.hyperparameters.follow_groups()
         if not (has_lazy_modules or has_new_parameters):
             return closure
         if has_new_parameters and self.comm.size > 1:
@@ -555,60 +465,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._refresh()
         return closure
 
-    def _find_conflicts(
-        self, replica: ModelTensors, has_hooks: bool
-    ) -> dict[str, DistributedOptimizer]:
-        """Return the open wrappers that rule out one for `replica`, by a parameter that they share.
-
-        Two wrappers of a parameter conflict if both reduce it in backward, or if the other has
-        sharded the state of our torch optimizer. `has_hooks` says whether we reduce in backward.
-        """
-        names = dict(zip(map(id, replica.params), replica.names, strict=True))
-        conflicts = {}
-        for other in [reference() for reference in _wrappers.valuerefs()]:
-            if other is None or other is self:
-                continue
-            parts = other._coordinator
-            if parts is None:
-                continue
-            shared = [names[param_id] for param_id in parts.replica.ids & names.keys()]
-            both_reduce = has_hooks and parts.gradients.attached
-            shards_our_state = other.inner is self.inner and other.sharded
-            if shared and (both_reduce or shards_our_state):
-                conflicts[min(shared)] = other
-        return conflicts
-
     def _close_conflicting_wrappers(self, replica: ModelTensors) -> None:
-        """Close the earlier wrappers that `_find_conflicts` names. Collective.
-
-        `close` needs all ranks, but an abandoned wrapper may have been collected on some only.
-        Then the rest release it without communicating. A wrapper of another communicator is
-        released likewise, but refused if it has per-rank state.
-        """
-        comm = self.comm
-        owners = self._find_conflicts(replica, has_hooks=comm.size > 1)
+        """Close the earlier wrappers that rule out this one. Collective."""
+        conflicts = find_conflicts(replica, has_hooks=self.comm.size > 1)
         has_synchronizer = self._options["synchronizer"] is not None
-        if has_synchronizer and any(comm.all_gather_object(bool(owners))):
-            self._build_parts(replica)  # only a built synchronizer shows whether it needs hooks
-            owners = self._find_conflicts(replica, has_hooks=self.gradients.attached)
-            self._release()
-        own_names = [name for name, owner in owners.items() if owner.comm is comm]
-        names_by_rank = comm.all_gather_object(own_names)
-        for name, owner in sorted(owners.items()):
-            has_per_rank_state = owner.sharded or owner._parts.strategy.rounds.local
-            if all(name in names for names in names_by_rank):
-                owner.close()
-            elif owner.comm is comm or not has_per_rank_state:
-                owner._release()
-            else:
-                raise UsageError(
-                    f"parameter {name!r} belongs to a DistributedOptimizer with per-rank "
-                    "state on another communicator: call its close() on all ranks first"
-                )
-
-    def _check_not_in_join(self, action: str) -> None:
-        if self._in_join:
-            raise UsageError(f"{action} needs all ranks: do it before or after optimizer.join()")
+        if has_synchronizer and any(self.comm.all_gather_object(bool(conflicts))):
+            trial = self._build_coordinator(replica)  # only that shows whether it needs hooks
+            conflicts = find_conflicts(replica, trial.gradients.attached, own=trial)
+            trial.method.release()
+        close_conflicts(conflicts, self.comm)
 
     # -- saving and loading ----------------------------------------------------------------------
 
@@ -621,7 +486,23 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Raises:
             UsageError: The state is sharded; use `full_state_dict`.
         """
-        return self._pack_for_dcp(self._add_method_state(self._update.state_dict()))
+        state_dict = self._note_if_empty(self._update.state_dict())
+        if self._coordinator is None or self._coordinator.method.is_plain:
+            return state_dict
+        return {**state_dict, "mpitrain": self._method_entry(state_dict.get("state", {}))}
+
+    def _method_entry(self, inner: dict[Any, Any]) -> dict[str, Any]:
+        """Return the key "mpitrain", through which DCP also loads `inner` into a new optimizer.
+
+        A new optimizer's "state" is empty, so DCP would read none of it; see `dcp_state`.
+        """
+        method = self.coordinator.method
+        # A copy on the host would double the size of a file of torch.save.
+        packed_inner = None if inner and method.communication.on_device else inner
+        entry = {"method": method.state_dict(inner=packed_inner, plan=self.communication_plan())}
+        if not inner:
+            entry["new"] = {}  # DCP neither stores nor overwrites an empty dict
+        return entry
 
     @handled.noting
     def full_state_dict(self) -> dict[str, Any]:
@@ -633,21 +514,24 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         if self._coordinator is None:
             return self.state_dict()
-        self._coordinator.strategy.average()
-        if self._coordinator.strategy.stateful:  # otherwise the result holds no buckets
-            self._parts.pin_buckets()
-        return self._add_method_state(self._coordinator.update.full_state_dict())
+        method = self._coordinator.method
+        method_state = method.full_state_dict()
+        state_dict = self._note_if_empty(self._coordinator.update.full_state_dict())
+        if method.is_plain:
+            return state_dict
+        entry = {"plan": self.communication_plan(), "method": method_state}
+        return {**state_dict, "mpitrain": entry}
 
     def _check_replicated(self) -> None:
         """Report an optimizer of which one rank's state is not the whole. Collective."""
-        if self.sharded or self._in_join or has_known_step(self.inner):
+        if self.sharded or self.coordinator.method.in_join or has_known_step(self.inner):
             return
         shapes_differ, values_differ = compare_state(self.inner, self.comm)
         text = f"{type(self.inner).__name__} has different state on each rank; {SAVE_PER_RANK}"
         if shapes_differ:
             raise UsageError(text)
         if values_differ:
-            self._parts.strategy.checks.warn_once(text)
+            self.coordinator.method.checks.warn_once(text)
 
     def stateful(self) -> Stateful:
         """Return an object for another library's checkpoints, to save beside the model.
@@ -659,7 +543,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         def state_dict() -> dict[str, Any]:
             self.synchronize(gradients=False)
-            self._parts.pin_buckets()
+            self.coordinator.pin_buckets()
             state = self.full_state_dict()
             self._check_replicated()
             return {"state": (to_cpu(state), self.communication_plan())}
@@ -668,7 +552,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             state, plan = saved["state"]
             self.load_state_dict(state)
             self.resume_plan(plan)
-            self._parts.strategy.state.expect_nothing()  # also if the saved run was dense
+            self.coordinator.method.state.expect_nothing()  # also if the saved run was dense
 
         def load_entry(directory: Any, key: str) -> None:
             from mpitrain.optim.method.dcp_reader import read_entry  # DCP is slow to import
@@ -679,47 +563,26 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         return Stateful(state_dict, load_state_dict, load_entry)
 
-    def _pack_for_dcp(self, state_dict: dict[str, Any]) -> dict[str, Any]:
-        """Let DCP load into a new optimizer, whose "state" is empty; see `dcp_state`."""
-        extra = state_dict.get("mpitrain")
-        if not extra:
-            return state_dict
-        strategy = self._parts.strategy
-        inner = state_dict.get("state", {})
-        # A copy on the host would double the size of a file of torch.save.
-        packed_inner = None if inner and strategy.communication.on_device else inner
-        plan = extra.pop("plan")
-        extra["method"] = strategy.state.pack(extra["method"], inner=packed_inner, plan=plan)
-        if not inner:
-            extra["new"] = {}  # DCP neither stores nor overwrites an empty dict
-        return state_dict
-
     def __checkpoint__(self) -> Checkpointable:
-        return _InCheckpoint(self)
+        return _ClosedInCheckpoint() if self._coordinator is None else self._coordinator.method
 
-    def _add_method_state(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+    def _note_if_empty(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         if state_dict.get("state") == {} and state_dict.get("param_groups"):
             first_group = state_dict["param_groups"][0]
             self._empty_state_dict = _EmptyStateDict(state_dict["state"], first_group["params"])
-        if self._coordinator is None or not self._parts.strategy.stateful:
-            return state_dict
-        extra = {
-            "plan": self.communication_plan(),
-            "method": self._parts.strategy.state.state_dict(),
-        }
-        return {**state_dict, "mpitrain": extra}
+        return state_dict
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load what `state_dict`, `full_state_dict` or a torch optimizer returned, on all ranks.
 
         Without the key "mpitrain", compressor and synchronizer keep their state.
         """
-        parts = self._refresh()
-        strategy = parts.strategy
+        coordinator = self._refresh()
+        method = coordinator.method
         plain = dict(state_dict)
         extra = plain.pop("mpitrain", None)
-        method = extra and strategy.state.unpack(extra["method"])
-        packed_inner = method.pop("inner", None) if method else None  # see `_pack_for_dcp`
+        saved = extra and method.state.unpack(extra["method"])
+        packed_inner = saved.pop("inner", None) if saved else None  # see `_method_entry`
         is_filled_by_dcp = extra and "new" in extra and not plain.get("state")
         if is_filled_by_dcp and packed_inner is not None:
             plain["state"] = packed_inner
@@ -730,13 +593,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 "because torch.distributed.checkpoint reads only the keys that a new optimizer "
                 "has: load it with optimizer.stateful().load(checkpoint_id, key)",
             )
-        if extra is None and strategy.needs_steps and _has_named_keys(plain):
+        if extra is None and method.needs_steps and _has_named_keys(plain):
             text = "get_state_dict() drops the state of compressor and synchronizer"
             refuse("dropped_state", f"{text}: {USE_STATEFUL}")
-        parts.update.load_state_dict(plain)
+        coordinator.update.load_state_dict(plain)
         if extra is not None:
-            self.resume_plan(extra.get("plan", method.get("plan")))
-            strategy.state.load_state_dict(method)
+            self.resume_plan(extra.get("plan", saved.get("plan")))
+            method.load_state_dict(saved)
 
     def _dcp_skipped_state(self, loaded: dict[str, Any]) -> bool:
         """Say whether DCP has loaded into a state dict of ours, and left its "state" empty.
@@ -762,31 +625,30 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Args:
             *objects: Anything with `state_dict` and `load_state_dict`; None is ignored.
         """
-        self.companions.add(objects)
-        self.companions.complete = True
+        self._history.scheduler_sync.add(objects)
+        self._history.scheduler_sync.complete = True
 
     def communication_state(self) -> CommunicationState:
         """Return the plan and the state of compressor and synchronizer, for a checkpoint.
 
         It does not communicate. After `full_state_dict` it is equal on all ranks.
         """
-        method = self._parts.strategy.state.collect()
-        return {"plan": {**self.communication_plan(), "method": method}, "rows": {}}
+        return self.coordinator.method.communication_state()
 
     def load_communication_state(self, state: CommunicationState) -> list[str]:
         """Load the same `communication_state` on all ranks; return what is dropped, in words."""
-        return self._parts.strategy.state.load(state["plan"].get("method", {}))
+        return self.coordinator.method.load_communication_state(state)
 
     def communication_plan(self) -> dict[str, Any]:
         """Return the schedule and the bucket assignment as plain values, for `resume_plan`."""
-        return self._parts.autotuner.plan(self.comm)
+        return self.coordinator.bucket_plan()
 
     def resume_plan(self, plan: dict[str, Any] | None) -> None:
         """Skip autotuning and use `plan`, if it was made for these ranks, options and parameters.
 
         Give all ranks the same plan before the first step; later it is ignored.
         """
-        self._parts.autotuner.resume(plan, self.comm)
+        self.coordinator.resume_plan(plan)
 
     # -- status ----------------------------------------------------------------------------------
 
@@ -807,7 +669,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def save_requested(self) -> bool:
         """Whether any rank was asked, during the last step, to save a checkpoint and continue."""
         announce_saves(self.comm.rank)
-        return self._save_requests.in_last_step
+        return self._history.save_requests.in_last_step
+
+    @property
+    def steps(self) -> int:
+        return self._history.steps
+
+    @steps.setter
+    def steps(self, steps: int) -> None:
+        self._history.steps = steps
 
     @property
     def sharded(self) -> bool:
@@ -820,17 +690,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         If a DDP wrapper repeats the reduction, its all-reduce counts too, as uncompressed.
         """
-        if (parts := self._coordinator) is None:
-            return self._last_traffic
-        own = parts.strategy.traffic
-        if not parts.double_reduction.found:
-            return own
-        added = parts.strategy.dense_off_node
-        return own._replace(
-            sent=own.sent + own.dense,
-            off_node=own.off_node + added,
-            total_off_node=own.total_off_node + added,
-        )
+        if self._coordinator is None:
+            return self._history.traffic
+        return self._coordinator.method.traffic
 
     @property
     def layout(self) -> dict[str, Any]:
@@ -840,21 +702,17 @@ class DistributedOptimizer(torch.optim.Optimizer):
         gradients. Once "settled" is true, "tried" lists on rank 0 the (schedule, buckets, seconds
         per step) of each candidate.
         """
-        if (parts := self._coordinator) is None:
-            return self._last_layout
-        layout = parts.autotuner.described()
-        layout["settled"] |= parts.strategy.rounds.local  # local steps reduce no gradients
-        return {**layout, "schedule": "wait_free"} if parts.update.replaced else layout
+        return self._history.layout if self._coordinator is None else self._coordinator.layout
 
     @property
     def waited(self) -> float:
         """The seconds that this rank has waited for gradients: communication not overlapped."""
-        return self._waited_before + (self.gradients.lane.waited if self._coordinator else 0.0)
+        return self._history.waited if self._coordinator is None else self._coordinator.waited
 
     @property
     def gradients(self) -> Gradients:
         """The gradient reducer. It is internal, and replaced when parameters are added."""
-        return self._parts.gradients
+        return self.coordinator.gradients
 
     # -- shared with the wrapped optimizer -------------------------------------------------------
 
@@ -867,8 +725,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def _step_supports_amp_scaling(self) -> bool:
         """GradScaler reads this before each step. With local steps, `grad_scaler` does its job."""
-        self.companions.note_scaler()
-        return self._coordinator is not None and self._coordinator.strategy.rounds.local
+        self._history.scheduler_sync.note_scaler()
+        return self._coordinator is not None and self._coordinator.method.rounds.local
 
     def __getattr__(self, name: str) -> Any:
         """Forward to the wrapped optimizer, for example train() of a schedule-free one."""
@@ -886,42 +744,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return f"DistributedOptimizer({self.inner!r})"
 
 
-class _InCheckpoint(Checkpointable):
-    def __init__(self, optimizer: DistributedOptimizer) -> None:
-        self._optimizer = optimizer
-
-    def checkpoint_traits(self) -> CheckpointTraits:
-        return CheckpointTraits(
-            communicates=True,
-            ranks=self._optimizer.comm.size,
-            asynchronous=self._optimizer.asynchronous,
-            has_pieces=True,
-        )
-
-    def keeping_pieces(self) -> AbstractContextManager[None]:
-        parts = self._optimizer._coordinator
-        return parts.strategy.state.keeping_pieces() if parts else nullcontext()
+class _ClosedInCheckpoint(Checkpointable):
+    """A closed optimizer has dropped its method's state, so a checkpoint must not take it."""
 
     def finish_updates(self) -> None:
-        self._optimizer.synchronize(gradients=False)
-
-    def restore_pieces(self) -> None:
-        if parts := self._optimizer._coordinator:
-            parts.strategy.state.gather_after_checkpoint()
-
-    def pin_buckets(self) -> None:
-        self._optimizer._parts.pin_buckets()
-
-    def communication_state(self) -> CommunicationState:
-        return self._optimizer.communication_state()
-
-    def follow_schedulers(self, objects: Sequence[object], is_complete: bool) -> None:
-        self._optimizer.companions.add(objects)
-        self._optimizer.companions.complete |= is_complete
-
-    def load_communication_state(self, state: CommunicationState) -> list[str]:
-        self._optimizer.resume_plan(state["plan"])
-        return self._optimizer.load_communication_state(state)
+        raise UsageError(CLOSED)
 
 
 def _run_ahead(closure: Closure) -> Closure:

@@ -140,8 +140,8 @@ def synchronize(trainer: Trainer) -> None:
         name = type(trainer).__name__
         raise UsageError(f"synchronize() takes a transformers.Trainer, not {name!r}")
     for callback in trainer.callback_handler.callbacks:
-        if isinstance(callback, Callback) and callback.hook is not None:
-            callback.hook.synchronize()
+        if isinstance(callback, Callback) and callback.method is not None:
+            callback.method.synchronize()
 
 
 def _make_method(
@@ -197,9 +197,9 @@ def _add_callback(trainer: Trainer, method: tuple[Any, Any]) -> Callback:
     if callback is None:
         callback = Callback(trainer, compressor=compressor, synchronizer=synchronizer)
     trainer.add_callback(callback)
-    if method != callback.method:
+    if method != callback.options:
         raise UsageError(
-            f"this Trainer already has the compressor and synchronizer {callback.method}, and "
+            f"this Trainer already has the compressor and synchronizer {callback.options}, and "
             f"cannot change them to {method}; create a new Trainer"
         )
     return callback
@@ -207,9 +207,9 @@ def _add_callback(trainer: Trainer, method: tuple[Any, Any]) -> Callback:
 
 def _add_traffic(result: TrainOutput, trainer: Trainer, callback: Callback) -> None:
     """Add the bytes that the method has sent, if there is one on several ranks."""
-    has_method = callback.method != (None, None)
-    if callback.hook is not None:
-        traffic = callback.hook.traffic
+    has_method = callback.options != (None, None)
+    if callback.method is not None:
+        traffic = callback.method.traffic
         result.metrics.update(
             sent_bytes=traffic.sent, dense_bytes=traffic.dense, total_sent_bytes=traffic.total
         )

@@ -43,7 +43,8 @@ from mpitrain.comm.replicas import average_differing
 from mpitrain.comm.stopping import begin_training
 from mpitrain.errors import SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import register_synchronizer
-from mpitrain.optim.hooks.registered import RegisteredMethod
+from mpitrain.optim.lookup import method_of
+from mpitrain.optim.method.method import Method
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption import resumes
 from mpitrain.runtime.preemption.lifecycle import REQUEUE
@@ -68,8 +69,8 @@ class Callback(TrainerCallback):
     """The last callback, which sees the saves and evaluations that the others request."""
 
     def __init__(self, trainer: Trainer, compressor: Any, synchronizer: Any) -> None:
-        self.method = compressor, synchronizer  # the options
-        self.hook: RegisteredMethod | None = None  # their state, once they are registered
+        self.options = compressor, synchronizer
+        self.method: Method | None = None  # once it is registered
         self._trainer = trainer
         self._start = Start({})
         self._output: OutputDir | None = None  # during `run`
@@ -251,23 +252,24 @@ class Callback(TrainerCallback):
         """Install the method on the model that Trainer has just created or reused."""
         trainer = self._trainer
         optimizer = accelerated_optimizer.optimizer
-        compressor, synchronizer = self.method
-        has_method = self.method != (None, None)
+        compressor, synchronizer = self.options
+        has_method = self.options != (None, None)
         model = trainer.model if checkpoints.uses_fsdp2(trainer) else _find_ddp(trainer, has_method)
         if not has_method:
             self._model = model
         elif model is None:
             self._log("the compressor and synchronizer are not used in a single process")
-        elif model is self._model and self.hook is not None:
+        elif model is self._model and self.method is not None:
             # The weights may have been replaced, as by the best model. That is no local update.
-            self.hook.load_state_dict(self.hook._own_state())
+            self.method.load_state_dict(self.method.own_state())
         else:
             self._model = model
             scaler = trainer.accelerator.scaler
-            self.hook = register_synchronizer(
+            state = register_synchronizer(
                 model, optimizer, synchronizer or "bsp", compressor=compressor, scaler=scaler
             )
-            self.hook._strategy.exit_check.disable()
+            self.method = method_of(state)
+            self.method.exit_check.disable()
             optimizer.register_state_dict_post_hook(self._add_method_state)
 
     def _load_method_state(self, saved: checkpoints.Saved) -> None:
@@ -275,17 +277,17 @@ class Callback(TrainerCallback):
         name = str(saved.folder)
         method_state = checkpoints.read_method_state(saved.folder)
         is_sharded = (saved.folder / checkpoints.KEY).is_dir()
-        if self.hook is None:
+        if self.method is None:
             if is_sharded or method_state is not None:
                 self._log(f"dropping the method state in {name!r}: no method is active")
             return
         if method_state is not None:
-            with self.hook._strategy.state.keeping_pieces():
-                self.hook.load_state_dict(method_state)
+            with self.method.keeping_pieces():
+                self.method.load_state_dict(method_state)
             return
         is_loaded = False
         if is_sharded:
-            is_loaded = checkpoints.load_sharded_method(self.hook, saved.folder)
+            is_loaded = checkpoints.load_sharded_method(self.method, saved.folder)
         if not is_loaded:
             self._log(f"{name!r} has no method state; the method starts from zero")
 
@@ -355,10 +357,10 @@ class Callback(TrainerCallback):
 
     def _average_written_weights(self) -> None:
         """With local steps, callbacks may have written each rank's own weights into the model."""
-        _, synchronizer = self.method
-        if self.hook is None or self._model is None or synchronizer is None:
+        _, synchronizer = self.options
+        if self.method is None or self._model is None or synchronizer is None:
             return
-        if names := average_differing(_replicated_weights(self._model), self.hook.comm):
+        if names := average_differing(_replicated_weights(self._model), self.method.comm):
             self._log(f"averaged {len(names)} tensors, such as {names[0]!r}, after training")
 
     # -- evaluating, saving and stopping ---------------------------------------------------------
@@ -400,13 +402,13 @@ class Callback(TrainerCallback):
         if is_stopped_by_metric and self._start.record:
             self._start.record["ended"] = True
         ends_run = control.should_training_stop or (state.epoch or 0) >= state.num_train_epochs
-        if ends_run and self.hook is not None:
-            self.hook.synchronize()
+        if ends_run and self.method is not None:
+            self.method.synchronize()
 
     def _begin_evaluation(self) -> None:
-        if self.hook is not None and self._generators is None:
+        if self.method is not None and self._generators is None:
             self._generators = rng.capture()
-            self._evaluation.enter_context(self.hook.averaged_model())
+            self._evaluation.enter_context(self.method.averaged_model())
 
     def end_evaluation(self, keep_weights: bool = False) -> None:
         """Give each rank its replica back, if the model holds their mean. Collective."""
@@ -433,9 +435,9 @@ class Callback(TrainerCallback):
             self._collect_method_state()
 
     def _collect_method_state(self) -> None:
-        if self.hook is not None:
+        if self.method is not None:
             self._unsaved = None  # frees an earlier copy
-            self._unsaved = self.hook._state_for_writers()
+            self._unsaved = self.method.state_for_writers()
 
     def _save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Let Trainer save and rotate, once the state is known to be sound. Collective."""
@@ -485,7 +487,7 @@ class Callback(TrainerCallback):
         trainer = self._trainer
         if checkpoints.uses_fsdp2(trainer):  # all ranks are here; Trainer would gather it
             step = trainer.state.global_step
-            checkpoints.save_sharded_method(self.hook, trainer.args.output_dir, step)
+            checkpoints.save_sharded_method(self.method, trainer.args.output_dir, step)
         else:
             state_dict[checkpoints.KEY] = method_state
 

@@ -223,7 +223,7 @@ def test_get_state_dict_of_a_distributed_optimizer_is_reported(comm):
 
 def test_moments_that_were_on_a_gpu_are_reported(comm, folder):
     first = Run("optimizer", "int8").train(1)
-    first.optimizer._parts.strategy.communication.on_device = True
+    first.optimizer.coordinator.method.communication.on_device = True
     dcp.save(first.parts(direct=True), checkpoint_id=folder)
     with refused("was saved, but is not loaded"):
         dcp.load(Run("optimizer", "int8").parts(direct=True), checkpoint_id=folder)

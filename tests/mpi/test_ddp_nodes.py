@@ -18,7 +18,7 @@ import mpitrain as mt
 from mpitrain.comm import threaded
 from mpitrain.comm.process_group import comm_of
 from mpitrain.gradients import arena
-from mpitrain.optim.method import strategy
+from mpitrain.optim.method import communication
 
 pytestmark = [pytest.mark.mpi(min_size=4), pytest.mark.four_ranks]
 SHAPES = (64, 128), (16, 16), (33, 61), (24, 32), (48, 64)
@@ -186,7 +186,10 @@ def test_divided_state_resumes_with_the_bits_of_undivided(
                 model(group.rank(), step).backward()
                 optimizer.step()
             checkpoints.save(steps, **parts)
-        for_writers, kept = state._state_for_writers()["kept"], state.full_state_dict()["kept"]
+        for_writers, kept = (
+            state.method.state_for_writers()["kept"],
+            state.full_state_dict()["kept"],
+        )
         if state.comm.local_rank == 0:  # what Trainer and Lightning save
             torch.testing.assert_close(for_writers, kept, rtol=0, atol=0)
         return list(model.parameters()), kept
@@ -195,7 +198,7 @@ def test_divided_state_resumes_with_the_bits_of_undivided(
     with TemporaryDirectory() as own:
         folder = Path(comm.broadcast_object(own))
         divided = [train(steps, folder / "divided") for steps in (2, 5)]
-        monkeypatch.setattr(strategy, "can_divide", lambda *_: False)
+        monkeypatch.setattr(communication, "can_divide", lambda *_: False)
         undivided = [train(steps, folder / "undivided") for steps in (2, 5)]
         comm.barrier()
     torch.testing.assert_close(divided, undivided, rtol=0, atol=0)

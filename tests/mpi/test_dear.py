@@ -161,7 +161,7 @@ WHOLE = ("adafactor", "muon", "lamb")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_7_any_optimizer_gives_what_it_gives_in_one_process(comm, name):
     model, opt, oracle, inner = pair(comm, OPTIMIZERS[name])
-    assert opt._parts.update.traits.elementwise is (name not in WHOLE)
+    assert opt.coordinator.update.traits.elementwise is (name not in WHOLE)
     assert_close(model, oracle, rtol=1e-7 if name == "muon" else 1e-9)  # muon works in bfloat16
     assert opt.param_groups[0].get("count") == inner.param_groups[0].get("count")
 

@@ -467,7 +467,7 @@ def test_a_save_after_an_evaluation_or_an_unused_backward_is_quiet(start):
 
 
 def test_saves_do_not_hide_a_resting_optimizer(gloo, monkeypatch):
-    monkeypatch.setattr("mpitrain.optim.hooks.registered.UNMATCHED_STEPS", 5)
+    monkeypatch.setattr("mpitrain.optim.hooks.optimizer_steps.UNMATCHED_STEPS", 5)
     model = DDP(nn.Linear(2, 2), process_group=gloo)
     optimizers = [torch.optim.SGD([param], 0.1) for param in model.parameters()]
     method = mt.register_synchronizer(model, optimizers, DILOCO)

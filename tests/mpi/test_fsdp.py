@@ -523,9 +523,8 @@ def test_the_mesh_decides_the_replicas_of_lean_diloco_also_on_several_nodes(mesh
     monkeypatch.setenv("GROUP_RANK", str(dist.get_rank() // 2))
     mesh = meshes.__wrapped__("gloo", shards=1)  # new groups, which find these nodes
     model, optimizer, state = build(mesh, None, "lean_diloco")
-    assert (
-        not state._strategy.communication.between_nodes
-    )  # which would count a node as one replica's batch
+    # That would count a node as one replica's batch.
+    assert not state.method.communication.between_nodes
 
     def count_models():
         return len(torch.stack(state.comm.all_gather_object(weights(model))).unique(dim=0))

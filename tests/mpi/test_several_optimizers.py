@@ -15,7 +15,7 @@ from torch.testing import assert_close
 
 import mpitrain as mt
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.optim.hooks import registered
+from mpitrain.optim.hooks import optimizer_steps
 from mpitrain.runtime.preemption.signals import polling
 
 pytestmark = [pytest.mark.mpi, pytest.mark.long]
@@ -148,7 +148,7 @@ def test_residuals_are_those_of_a_single_optimizer(synchronizer):
 
 
 def test_an_optimizer_that_never_steps_is_refused(monkeypatch):
-    monkeypatch.setattr(registered, "UNMATCHED_STEPS", 3)
+    monkeypatch.setattr(optimizer_steps, "UNMATCHED_STEPS", 3)
     optimizers = pair(model := network("ddp"))
     mt.register_synchronizer(model, optimizers, DILOCO)
     train(model, optimizers[:1], range(3))

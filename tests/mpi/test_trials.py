@@ -93,21 +93,23 @@ def test_layouts_in_turns_train_as_one_process_does_bit_for_bit(comm, cuts, sche
     alone(oracle, adamw(oracle.parameters()), comm, range(STEPS))
     opt.synchronize()
     assert equal(model, oracle)
-    assert opt._parts.autotuner.over
+    assert opt.coordinator.autotuner.over
     assert len(cuts) >= 4
     assert len({str(groups) for _, groups in cuts}) >= 2
     assert len(set(comm.all_gather_object(str(cuts)))) == 1
     if schedule == "auto":
         assert {name for name, _ in cuts} == {"AtEnd", "InOrder"}
     assert opt.layout["buckets"] == len(opt.gradients.arena.groups)
-    assert len(opt.layout["tried"]) == (len(opt._parts.autotuner._layouts) if comm.rank == 0 else 0)
+    assert len(opt.layout["tried"]) == (
+        len(opt.coordinator.autotuner._layouts) if comm.rank == 0 else 0
+    )
 
 
 @pytest.mark.parametrize("crowded", [False, True])
 def test_dear_begins_with_one_bucket_if_no_core_is_spare(comm, cuts, crowded):
     model = Net()
     opt = DistributedOptimizer(adamw(model.parameters()), model, comm, "dear")
-    opt._parts.autotuner._crowded = crowded
+    opt.coordinator.autotuner._crowded = crowded
     distributed(model, opt, comm, range(trials.LEARN + 1))
     assert (opt.layout["buckets"] == 1) == crowded
     opt.close()
@@ -126,7 +128,7 @@ def test_a_checkpoint_between_layouts_goes_on_as_one_process_does(
     model, oracle = Net(), Net()
     opt = DistributedOptimizer(adamw(model.parameters()), model, comm, schedule)
     distributed(model, opt, comm, range(stop))
-    assert cuts and not opt._parts.autotuner.over
+    assert cuts and not opt.coordinator.autotuner.over
     Checkpoints(where, comm=comm).save(stop, model=model, optimizer=opt)
     assert opt.layout["settled"] == (comm.size > 2)  # where the buckets affect the sums
     again = Net()
@@ -156,7 +158,7 @@ def test_two_optimizers_whose_steps_interleave_both_settle(comm, cuts, schedule)
     alone(oracle, adamw(oracle.parameters()), comm, range(2 * STEPS))
     for net, opt in zip(nets, opts, strict=True):
         opt.synchronize()
-        assert opt._parts.autotuner.over and equal(net, oracle)
+        assert opt.coordinator.autotuner.over and equal(net, oracle)
 
 
 @pytest.mark.long
@@ -181,7 +183,7 @@ def test_gradients_between_backward_and_step_are_the_mean_in_every_layout(comm, 
         torch.testing.assert_close(*norms, rtol=1e-14, atol=0)
         opt.step()
         inner.step()
-    assert len(cuts) >= 4 and opt._parts.autotuner.over
+    assert len(cuts) >= 4 and opt.coordinator.autotuner.over
 
 
 @pytest.mark.long
@@ -201,7 +203,7 @@ def test_a_parameter_unfrozen_in_the_middle_starts_the_trials_anew(comm, cuts):
     distributed(model, opt, comm, range(12, 12 + STEPS))
     alone(oracle, inner, comm, range(12, 12 + STEPS))
     assert equal(model, oracle)
-    assert len(cuts) > before and opt._parts.autotuner.over
+    assert len(cuts) > before and opt.coordinator.autotuner.over
     assert sorted(opt.gradients.arena.order) == list(range(6))
 
 
@@ -222,7 +224,7 @@ def test_a_fixed_size_is_never_cut_anew(comm, monkeypatch, schedule):
     groups = copy.copy(opt.gradients.arena.groups)
     distributed(model, opt, comm, range(6, 50))
     assert all(cut == groups for cut in made) and (schedule == "auto" or not made)
-    assert opt.gradients.arena.groups == groups and opt._parts.autotuner.over
+    assert opt.gradients.arena.groups == groups and opt.coordinator.autotuner.over
     opt.synchronize()
 
 

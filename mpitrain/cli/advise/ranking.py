@@ -59,7 +59,7 @@ def predict_rows(
 
     def add(
         name: str,
-        figures: constants.Method,
+        figures: constants.Rating,
         predict: Callable[..., Step],
         sync: object,
         ranks: float,

@@ -31,6 +31,7 @@ import mpitrain
 from mpitrain.cli.common import method_spec
 from mpitrain.compressors import PowerSGD
 from mpitrain.errors import UsageError
+from mpitrain.optim.lookup import method_of
 from mpitrain.utils import training_text
 from mpitrain.utils.protocols import Comm
 
@@ -145,7 +146,7 @@ class FineTune:
             register_torch_hook(ddp, group, chosen.get("compressor"))
         elif "synchronizer" in chosen:
             state = mpitrain.register_synchronizer(ddp, optimizer, **chosen)
-            state._strategy.exit_check.disable()
+            method_of(state).exit_check.disable()
         elif chosen:
             state = mpitrain.register_compression(ddp, **chosen, optimizer=optimizer)
         return ddp, optimizer, state

@@ -16,6 +16,7 @@ from mpitrain.cli.bench.provenance import provenance
 from mpitrain.cli.common import method_spec
 from mpitrain.cli.common.args import Parser, add_options
 from mpitrain.errors import UsageError
+from mpitrain.optim.lookup import method_of
 
 GLOO, DENSE, FREE = "hsdp_gloo", "hsdp_mpitrain", "no_exchange"
 WARM_UP = 10  # steps, which include a compressor's own timing probe
@@ -119,7 +120,7 @@ class WarmModel:
         if method is not None:
             method = {**method, "synchronizer": method.get("synchronizer") or "bsp"}
             self._state = mpitrain.register_synchronizer(self._model, self._optimizer, **method)
-            self._state._strategy.exit_check.disable()
+            method_of(self._state).exit_check.disable()
             every = getattr(method["synchronizer"], "every", 1)
         self._steps = -(-args.steps // every) * every
         self._train(max(WARM_UP, every))

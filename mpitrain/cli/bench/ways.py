@@ -19,6 +19,7 @@ from mpitrain.cli.common import method_spec as methods
 from mpitrain.cli.common.args import parse_size
 from mpitrain.cli.common.statistics import median
 from mpitrain.errors import UsageError
+from mpitrain.optim.lookup import method_of
 
 SIZES = ("1M", "4M", "25M", "100M")   # of DDP's buckets, of which ddp:best takes the best
 OPTIMIZERS = {"sgd": torch.optim.SGD, "adamw": partial(torch.optim.AdamW, fused=True)}
@@ -186,7 +187,7 @@ def made(chosen, comm):
         way.optimizer = mpitrain.DistributedOptimizer(
             way.optimizer, way.model, comm, bucket_bytes=chosen.bucket_bytes, schedule="wait_free",
             **{key: _short_warm_up(value) for key, value in methods.options(method).items()})
-        way.optimizer._parts.strategy.exit_check.disable()
+        method_of(way.optimizer).exit_check.disable()
         ways.append(way)
     for word in chosen.peers:
         peer, _, size = word.partition(":")

@@ -32,7 +32,7 @@ UNKNOWN = "no published figure: try mpitrain compare"
 ADAM = "slow with AdamW"  # in docs/figures/methods.csv
 
 
-class Method(NamedTuple):
+class Rating(NamedTuple):
     """`min_speedup` is a judgement: the more a method changes training, the more it must save."""
 
     min_speedup: float  # below which it is not recommended
@@ -46,48 +46,48 @@ class Method(NamedTuple):
         return 1e9 / seconds if seconds else inf
 
 
-SCHEDULES = dict.fromkeys(["wait_free", "at_end"], Method(1.0, SAME))
-SCHEDULES |= dict.fromkeys(["priority", "dear"], Method(1.05, SAME))
+SCHEDULES = dict.fromkeys(["wait_free", "at_end"], Rating(1.0, SAME))
+SCHEDULES |= dict.fromkeys(["priority", "dear"], Rating(1.05, SAME))
 COMPRESSORS = {
-    "bf16": Method(1.1, "finer than 8 bits, see int8", 3.0),
-    "fp16": Method(1.15, "finer than 8 bits, see int8", 2.4),
-    "int8": Method(1.15, "published: BERT 82.9 %, dense 83.2 % (ColossalAI)", 2.5),
-    "int4": Method(1.3, "published: no loss (LoCo)", 2.1),
-    "int1": Method(inf, "for parameter deltas, see lean_diloco", 1.7),
-    "qsgd": Method(inf, "published: full accuracy (QSGD)", 1.9),
-    "terngrad": Method(inf, UNKNOWN, 2.3),
-    "natural": Method(inf, UNKNOWN, 1.6),
-    "one_bit": Method(1.5, f"published: CIFAR-100 70.6 %, dense 71.4 % (BytePS); {ADAM}", 1.1),
-    "ef_sign": Method(1.5, f"published: CIFAR-100 70.6 %, dense 71.4 % (BytePS); {ADAM}", 1.9),
-    "sign": Method(inf, "needs a learning rate of its own", 2.3),
-    "top_k": Method(1.5, "published: CIFAR-100 70.4 %, dense 71.4 % (BytePS)", 1.3, 29.6),
-    "fast_sgd": Method(1.5, "selects like top_k", 1.2, 21.5),
-    "random_k": Method(1.7, f"published: CIFAR-100 69.9 %, dense 71.4 % (BytePS); {ADAM}", 1.7),
-    "gtop_k": Method(1.5, "drops more than top_k", 0.5),
-    "scale_com": Method(1.7, UNKNOWN, 1.1),
-    "dgc": Method(inf, "published: ImageNet 76.3 .. 76.8 %, dense 76.2 % (its authors)", 1.4, 29.6),
-    "power_sgd": Method(1.5, "published: on par (PowerSGD)", 0.9),
+    "bf16": Rating(1.1, "finer than 8 bits, see int8", 3.0),
+    "fp16": Rating(1.15, "finer than 8 bits, see int8", 2.4),
+    "int8": Rating(1.15, "published: BERT 82.9 %, dense 83.2 % (ColossalAI)", 2.5),
+    "int4": Rating(1.3, "published: no loss (LoCo)", 2.1),
+    "int1": Rating(inf, "for parameter deltas, see lean_diloco", 1.7),
+    "qsgd": Rating(inf, "published: full accuracy (QSGD)", 1.9),
+    "terngrad": Rating(inf, UNKNOWN, 2.3),
+    "natural": Rating(inf, UNKNOWN, 1.6),
+    "one_bit": Rating(1.5, f"published: CIFAR-100 70.6 %, dense 71.4 % (BytePS); {ADAM}", 1.1),
+    "ef_sign": Rating(1.5, f"published: CIFAR-100 70.6 %, dense 71.4 % (BytePS); {ADAM}", 1.9),
+    "sign": Rating(inf, "needs a learning rate of its own", 2.3),
+    "top_k": Rating(1.5, "published: CIFAR-100 70.4 %, dense 71.4 % (BytePS)", 1.3, 29.6),
+    "fast_sgd": Rating(1.5, "selects like top_k", 1.2, 21.5),
+    "random_k": Rating(1.7, f"published: CIFAR-100 69.9 %, dense 71.4 % (BytePS); {ADAM}", 1.7),
+    "gtop_k": Rating(1.5, "drops more than top_k", 0.5),
+    "scale_com": Rating(1.7, UNKNOWN, 1.1),
+    "dgc": Rating(inf, "published: ImageNet 76.3 .. 76.8 %, dense 76.2 % (its authors)", 1.4, 29.6),
+    "power_sgd": Rating(1.5, "published: on par (PowerSGD)", 0.9),
 }
 SYNCHRONIZERS = {
-    "local_sgd": Method(2.0, "published: may be less accurate (SlowMo)", 0.7),
-    "diloco": Method(3.0, "needs a long run, which worth does not reflect (DiLoCo)", 0.6),
-    "lean_diloco": Method(1.5, "takes the settings of dense training", 0.33),
-    "one_bit_diloco": Method(1.5, "takes the settings of dense training", 0.44),
-    "sparse_loco": Method(4.0, "published: better than DiLoCo (SparseLoCo)", 0.28, 5.2),
-    "cocod": Method(2.5, UNKNOWN, 0.85),
-    "easgd": Method(inf, UNKNOWN, 1.2),
-    "stale": Method(2.0, UNKNOWN, 3.4),
-    "ssp": Method(inf, UNKNOWN, 0.8),
-    "backup": Method(1.3, UNKNOWN),
-    "asp": Method(2.0, UNKNOWN),
-    "majority_vote": Method(inf, "needs Lion or Signum, with a learning rate of its own", 2.5),
-    "one_bit_adam": Method(inf, "needs Adam, and a dense warm-up that is not counted here", 1.4),
-    "gossip": Method(2.5, "published: ImageNet within 1.2 % (SGP)", 0.95),
+    "local_sgd": Rating(2.0, "published: may be less accurate (SlowMo)", 0.7),
+    "diloco": Rating(3.0, "needs a long run, which worth does not reflect (DiLoCo)", 0.6),
+    "lean_diloco": Rating(1.5, "takes the settings of dense training", 0.33),
+    "one_bit_diloco": Rating(1.5, "takes the settings of dense training", 0.44),
+    "sparse_loco": Rating(4.0, "published: better than DiLoCo (SparseLoCo)", 0.28, 5.2),
+    "cocod": Rating(2.5, UNKNOWN, 0.85),
+    "easgd": Rating(inf, UNKNOWN, 1.2),
+    "stale": Rating(2.0, UNKNOWN, 3.4),
+    "ssp": Rating(inf, UNKNOWN, 0.8),
+    "backup": Rating(1.3, UNKNOWN),
+    "asp": Rating(2.0, UNKNOWN),
+    "majority_vote": Rating(inf, "needs Lion or Signum, with a learning rate of its own", 2.5),
+    "one_bit_adam": Rating(inf, "needs Adam, and a dense warm-up that is not counted here", 1.4),
+    "gossip": Rating(2.5, "published: ImageNet within 1.2 % (SGP)", 0.95),
 }
 METHODS = COMPRESSORS | SYNCHRONIZERS
 
 
-def combined(method: str) -> Method:
+def combined(method: str) -> Rating:
     """Return the figures, without speeds, of a method such as local_sgd(every=16)+int8."""
     parts = [METHODS[name] for name in part_names(method)]
-    return Method(prod(part.min_speedup for part in parts), max(parts).training)
+    return Rating(prod(part.min_speedup for part in parts), max(parts).training)

@@ -19,7 +19,7 @@ from mpitrain.compressors import DGC, GTopK, PowerSGD, RandomK, ScaleCom, Segmen
 from mpitrain.compressors.exchange import break_even_bytes, gathered, mean_compressor
 from mpitrain.compressors.hierarchical import node_split
 from mpitrain.compressors.protocol import traits_of
-from mpitrain.optim.method.strategy import compressor_of
+from mpitrain.optim.method.codecs import compressor_of
 
 SIDES = 2.5  # (rows + columns) / sqrt(rows * columns) of such a matrix
 

@@ -15,8 +15,7 @@ from accelerate import Accelerator
 from accelerate.utils import save_fsdp_model, save_fsdp_optimizer
 
 from mpitrain.errors import Mismatch, UsageError
-from mpitrain.optim.hooks.fsdp import FSDPState
-from mpitrain.optim.hooks.registered import RegisteredMethod
+from mpitrain.optim.hooks.registered import RegisteredState
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import members_of, parameters_of
 from mpitrain.utils.private_names import needs
@@ -27,15 +26,15 @@ _counts: WeakKeyDictionary[Accelerator, int] = WeakKeyDictionary()  # of sharded
 _hooked: WeakSet[Accelerator] = WeakSet()  # their hooks keep a CustomObjects alive
 
 
-def register_for_checkpointing(state: RegisteredMethod, accelerator: Accelerator) -> None:
+def register_for_checkpointing(state: RegisteredState, accelerator: Accelerator) -> None:
     """Make `save_state` end the round and store `state`, and `load_state` load it. Local."""
-    if isinstance(state, FSDPState):
+    if state.method.weights.is_sharded:
         _register_shard_files(state, accelerator)
     else:
         _register_custom_object(state, accelerator)
 
 
-def _register_custom_object(state: RegisteredMethod, accelerator: Accelerator) -> None:
+def _register_custom_object(state: RegisteredState, accelerator: Accelerator) -> None:
     """Let Accelerate store the state itself, after a hook has ended the round."""
     accelerator.register_save_state_pre_hook(lambda *_: state.full_state_dict())
     if accelerator not in _hooked:
@@ -44,10 +43,10 @@ def _register_custom_object(state: RegisteredMethod, accelerator: Accelerator) -
     accelerator.register_for_checkpointing(state)
 
 
-def _register_shard_files(state: FSDPState, accelerator: Accelerator) -> None:
+def _register_shard_files(state: RegisteredState, accelerator: Accelerator) -> None:
     if not getattr(accelerator, "is_fsdp2", False):
         raise UsageError("this Accelerator has not sharded the model: save with mt.Checkpoints")
-    if len(members_of(state._optimizer)) > 1:
+    if len(members_of(state.method.optimizer)) > 1:
         raise UsageError("Accelerate saves one optimizer per FSDP2 model: save with mt.Checkpoints")
     _counts[accelerator] = _counts.get(accelerator, 0) + 1
     file = _ShardFile(state, accelerator, number=_counts[accelerator])
@@ -61,20 +60,20 @@ class _ShardFile:
     `number` tells the sharded methods of one Accelerator apart, in the order of registration.
     """
 
-    def __init__(self, state: FSDPState, accelerator: Accelerator, number: int) -> None:
+    def __init__(self, state: RegisteredState, accelerator: Accelerator, number: int) -> None:
         self._state = state
         self._accelerator = accelerator
-        shard, shard_count = state._place
+        shard, shard_count = state.method.state_format.place
         self._name = SHARD_FILE.format(number=number, shard=shard, shard_count=shard_count)
         self._any_shard = f"mpitrain_{number}_shard_*"
 
     def save(self, models: list[torch.nn.Module], weights: object, folder: str) -> None:
-        state = self._state
-        state.full_state_dict()  # ends the round
-        if state._strategy.rounds.local:
-            _save_again(self._accelerator, models, state._optimizer, folder)
-        if state.comm.rank == 0:
-            torch.save(state._own_state(), Path(folder, self._name))
+        method = self._state.method
+        method.full_state_dict()  # ends the round
+        if method.rounds.local:
+            _save_again(self._accelerator, models, method.optimizer, folder)
+        if method.comm.rank == 0:
+            torch.save(method.own_state(), Path(folder, self._name))
         self._accelerator.wait_for_everyone()
 
     def load(self, models: object, folder: str) -> None:
@@ -90,9 +89,9 @@ class _ShardFile:
         self._state.load_state_dict(torch.load(path, map_location="cpu", weights_only=True))
 
 
-def _start_empty(state: RegisteredMethod, folder: str) -> None:
+def _start_empty(state: RegisteredState, folder: str) -> None:
     LOG.info("%r was saved without a method, which therefore starts empty", str(folder))
-    state._start_empty()
+    state.method.start_empty()
 
 
 @needs("adding a method to a run", "accelerate.Accelerator()", "_custom_objects", default=[])
@@ -106,7 +105,7 @@ class CustomObjects:
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._objects: list[Any] = _custom_objects(accelerator)
-        self._removed: dict[int, RegisteredMethod] = {}
+        self._removed: dict[int, RegisteredState] = {}
         accelerator.register_save_state_pre_hook(self.restore)
         accelerator.register_load_state_pre_hook(self._before_load)
 
@@ -116,7 +115,7 @@ class CustomObjects:
 
     def _before_load(self, models: object, folder: str) -> None:
         self.restore()
-        methods = {i: x for i, x in enumerate(self._objects) if isinstance(x, RegisteredMethod)}
+        methods = {i: x for i, x in enumerate(self._objects) if isinstance(x, RegisteredState)}
         files = list(Path(folder).glob("custom_checkpoint_*.pkl"))
         if len(files) != len(self._objects) - len(methods):
             return

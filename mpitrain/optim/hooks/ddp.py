@@ -1,7 +1,7 @@
 """Adds a compressor or a synchronizer to a DistributedDataParallel model; for FSDP2 see `fsdp`.
 
 The constructor of `DDPState` has the steps of the registration. DDP keeps its own loop: `ddp_hook`
-receives its gradient buckets, and `registered` follows the optimizer's steps.
+receives its gradient buckets, and `step_hooks` follows the optimizer's steps.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, cast, o
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
@@ -22,19 +23,20 @@ from mpitrain.comm.process_group import comm_of
 from mpitrain.comm.ranks import in_job
 from mpitrain.errors import UsageError
 from mpitrain.gradients.rows import sparse_parameters
+from mpitrain.optim.hooks.arguments import Arguments, Parameters, check_arguments, torch_optimizer
 from mpitrain.optim.hooks.ddp_hook import BucketReducer, communication_hook
 from mpitrain.optim.hooks.fsdp import FSDPState
-from mpitrain.optim.hooks.registered import (
-    InCheckpoint,
-    Parameters,
-    RegisteredMethod,
-    torch_optimizer,
-)
+from mpitrain.optim.hooks.parallel_model import ParallelModel
+from mpitrain.optim.hooks.registered import RegisteredState
+from mpitrain.optim.hooks.step_hooks import StepHooks
+from mpitrain.optim.method.method import Method
+from mpitrain.optim.method.method_weights import MethodWeights
+from mpitrain.optim.method.state_format import WholeFormat
 from mpitrain.optim.options import check_no_optimizer_in_backward
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument, traits_of
 from mpitrain.utils import torch_compat
-from mpitrain.utils.checkpointable import Checkpointable
 from mpitrain.utils.dtensors import fsdp_modules
+from mpitrain.utils.protocols import Comm
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
@@ -186,7 +188,7 @@ def _create_state(model: Any, *, replicas: Any, buffers: Any, **arguments: Any) 
     return DDPState(model, **arguments)
 
 
-class DDPState(RegisteredMethod):
+class DDPState(RegisteredState):
     """The state of a DDP model's compressor and synchronizer.
 
     `register_compression` and `register_synchronizer` create it from their model, optimizer,
@@ -200,125 +202,134 @@ class DDPState(RegisteredMethod):
     def __init__(
         self, model: Any, optimizer: Any, compressor: Any, synchronizer: Any, scaler: Any
     ) -> None:
-        # Check the model and the arguments on this rank.
         ddp = _unwrap_ddp(model)
         params = _synchronized_parameters(ddp)
         check_no_optimizer_in_backward(params)
-        super().__init__(params, optimizer, compressor, synchronizer, scaler)
-        self._ddp = weakref.ref(ddp)
-        self._adopt_buffer_option(ddp)
-        sparse = sparse_parameters(ddp.module, self._params)
-        self._check_sparse_backend(sparse, ddp.process_group)
+        arguments = check_arguments(params, optimizer, compressor, synchronizer, scaler)
+        _adopt_buffer_option(arguments, ddp)
+        ddp_model = _DDPModel(ddp, arguments)
 
-        # Set up the method together with the other ranks.
-        self._create_strategy(model=ddp.module, comm=comm_of(ddp.process_group), params=params)
-        self._check_sparse_between_nodes(sparse)
+        # From here on the ranks communicate.
+        comm = comm_of(ddp.process_group)
+        super().__init__(_hook_whole_model(arguments, ddp_model, comm, ddp.module, params))
 
-        # Connect it to the training loop.
-        self._reducer = self._hook_buckets(ddp, sparse)
-        self._detach_earlier_states()
-        self._hook_optimizer_steps()
-        self._watch_replicas(ddp.module)
-        self._hook_start_of_backward()
-        self._take_over_buffers(ddp)
 
-    def _adopt_buffer_option(self, ddp: DistributedDataParallel) -> None:
-        """Let the method broadcast buffers if DDP does."""
-        self._options["buffers"] = "broadcast" if ddp.broadcast_buffers else "local"
-        if self._options["synchronizer"] is not None:
-            _check_buffers(ddp)
+class SingleProcessState(RegisteredState):
+    """The state of a plain model: Accelerate and Fabric add no DDP in a single process."""
 
-    def _check_sparse_backend(self, sparse: Sequence[int], group: Any) -> None:
-        """Raise UsageError if NCCL would have to all-reduce the gradients of these parameters."""
-        if not sparse:
-            return
-        synchronizer = self._options["synchronizer"]
+    def __init__(self, model: Module, **given: Any) -> None:
+        params = dict(model.named_parameters())
+        arguments = check_arguments(params, **given)
+        comm = threaded.Comm(threaded.Rendezvous(1, lazy=False, seconds=threaded.TIMEOUT), rank=0)
+        super().__init__(_hook_whole_model(arguments, _PlainModel(), comm, model, params))
+
+
+def _hook_whole_model(
+    arguments: Arguments, model: ParallelModel, comm: Comm, module: Module, params: Parameters
+) -> StepHooks:
+    weights = MethodWeights(module, arguments.names, arguments.params, shared=params)
+    return StepHooks(
+        arguments=arguments, model=model, comm=comm, weights=weights, state_format=WholeFormat()
+    )
+
+
+class _DDPModel(ParallelModel):
+    """Connects a method to DDP's buckets and buffers."""
+
+    def __init__(self, ddp: DistributedDataParallel, arguments: Arguments) -> None:
+        self.owns_buffers = False
+        self._ddp: Callable[[], Any] = weakref.ref(ddp)
+        self._arguments = arguments
+        self._sparse = sparse_parameters(ddp.module, arguments.params)
+        self._check_sparse_backend(ddp.process_group)
+
+    def hook_backward(
+        self, method: Method, begin: Callable[[], None], finish: Callable[[list[Tensor]], None]
+    ) -> BucketReducer:
+        ddp = self._ddp()
+        self._check_sparse_between_nodes(method)
+        reducer = self._hook_buckets(ddp)
+        reducer.method = method
+        reducer.finish = finish
+        # A skipped step matters to a compressor with state, and to local steps without a scaler.
+        may_miss_scaler = method.rounds.has_local_steps and self._arguments.scaler is None
+        if method.keeps_state or may_miss_scaler:
+            self._hook_start_of_backward(method, begin)
+        if method.rounds.owns_buffers:  # DDP's broadcast would make ranks wait in every forward
+            self.owns_buffers = ddp.broadcast_buffers
+            ddp.broadcast_buffers = False
+        return reducer
+
+    def is_out_of_batches(self) -> bool:
+        return torch_compat.is_out_of_batches(self._ddp())
+
+    def release(self) -> None:
+        ddp = self._ddp()
+        if self.owns_buffers and ddp is not None:
+            ddp.broadcast_buffers = True
+
+    def _check_sparse_backend(self, group: Any) -> None:
+        """Raise UsageError if NCCL would have to all-reduce sparse gradients."""
+        arguments = self._arguments
+        synchronizer = arguments.options["synchronizer"]
         # Local steps reduce no gradients, except in a warm-up.
         reduces_gradients = synchronizer is None or traits_of(synchronizer).start
         if group.size() == 1 or not reduces_gradients:
             return
-        for index in sparse:
-            if f"{self._params[index].device.type}:nccl" in dist.get_backend_config(group):
+        for index in self._sparse:
+            if f"{arguments.params[index].device.type}:nccl" in dist.get_backend_config(group):
                 raise UsageError(
-                    f"parameter {self._names[index]!r} has sparse gradients, which NCCL cannot "
+                    f"parameter {arguments.names[index]!r} has sparse gradients, which NCCL cannot "
                     "all-reduce: create its module with sparse=False, or use gloo"
                 )
 
-    def _check_sparse_between_nodes(self, sparse: Sequence[int]) -> None:
-        """Refuse sparse gradients with between="nodes". Only the strategy resolves "auto"."""
-        if sparse and self._strategy.communication.between_nodes:
-            self._release()
+    def _check_sparse_between_nodes(self, method: Method) -> None:
+        """Refuse sparse gradients with between="nodes". Only the method resolves "auto"."""
+        if self._sparse and method.communication.between_nodes:
             raise UsageError(
                 "between='nodes' does not take sparse gradients under DDP, and lean_diloco has it "
                 "by default on several nodes: give the synchronizer between='ranks', or create "
-                f"the module of {self._names[sparse[0]]!r} with sparse=False"
+                f"the module of {self._arguments.names[self._sparse[0]]!r} with sparse=False"
             )
 
-    def _hook_buckets(self, ddp: DistributedDataParallel, sparse: Sequence[int]) -> BucketReducer:
-        """Make DDP pass its buckets to the strategy, and call `_end_backward` after the last."""
-        reducer = BucketReducer(group=ddp.process_group, params=self._params, sparse=sparse)
+    def _hook_buckets(self, ddp: DistributedDataParallel) -> BucketReducer:
+        reducer = BucketReducer(ddp.process_group, self._arguments.params, self._sparse)
         try:
             ddp.register_comm_hook(reducer, communication_hook)
         except RuntimeError as error:
-            self._release()
             raise UsageError(
                 "the model has a communication hook already, and DDP allows one: remove the other, "
                 "or pass compressor= to register_synchronizer to combine two methods"
             ) from error
-        reducer.strategy = self._strategy
-        reducer.finish = self._end_backward
         return reducer
 
-    def _hook_start_of_backward(self) -> None:
-        """Call `_before_gradient` in each backward, if a skipped step matters to the method.
-
-        It does to a compressor with state, and to local steps without a given GradScaler.
-        """
-        may_miss_scaler = self._strategy.rounds.has_local_steps and self._scaler is None
-        if not (self._strategy.keeps_state or may_miss_scaler):
-            return
-        reference = weakref.WeakMethod(self._before_gradient)  # nodes are not collected
+    def _hook_start_of_backward(self, method: Method, begin: Callable[[], None]) -> None:
+        reference = weakref.WeakMethod(begin)  # nodes are not collected
 
         @torch_compat.never_compile
         def hook(_: object) -> None:
             if (before_gradient := reference()) is not None:
                 before_gradient()
 
-        for param in self._params:
+        for param in self._arguments.params:
             node = get_gradient_edge(param).node  # DDP keeps it alive
-            self._cleanup.callback(node.register_prehook(hook).remove)
-
-    def _take_over_buffers(self, ddp: DistributedDataParallel) -> None:
-        """In local steps, DDP's broadcast would make ranks wait for each other in every forward."""
-        if self._strategy.rounds.owns_buffers:
-            self._owns_buffers = ddp.broadcast_buffers
-            ddp.broadcast_buffers = False
-
-    def __checkpoint__(self) -> Checkpointable:
-        return InCheckpoint(self._strategy, self.comm.size, has_pieces=True)
-
-    def _is_out_of_batches(self) -> bool:
-        return torch_compat.is_out_of_batches(self._ddp())
-
-    def _detach(self) -> None:
-        super()._detach()
-        ddp = self._ddp()
-        if self._owns_buffers and ddp is not None:
-            ddp.broadcast_buffers = True
+            method.cleanup.callback(node.register_prehook(hook).remove)
 
 
-class SingleProcessState(RegisteredMethod):
-    """The method of a plain model: Accelerate and Fabric add no DDP in a single process."""
+class _PlainModel(ParallelModel):
+    """A model in a single process, whose gradients need no reduction."""
 
-    def __init__(self, model: torch.nn.Module, **arguments: Any) -> None:
-        params = dict(model.named_parameters())
-        super().__init__(params, **arguments)
-        comm = threaded.Comm(threaded.Rendezvous(1, lazy=False, seconds=threaded.TIMEOUT), rank=0)
-        self._create_strategy(model=model, comm=comm, params=params)
-        self._reducer = BucketReducer(group=None, params=(), sparse=())  # it gets no buckets
-        self._detach_earlier_states()
-        self._hook_optimizer_steps()
-        self._watch_replicas(model)
+    def hook_backward(
+        self, method: Method, begin: Callable[[], None], finish: Callable[[list[Tensor]], None]
+    ) -> BucketReducer:
+        return BucketReducer(group=None, params=(), sparse=())  # it gets no buckets
+
+
+def _adopt_buffer_option(arguments: Arguments, ddp: DistributedDataParallel) -> None:
+    """Let the method broadcast buffers if DDP does."""
+    arguments.options["buffers"] = "broadcast" if ddp.broadcast_buffers else "local"
+    if arguments.options["synchronizer"] is not None:
+        _check_buffers(ddp)
 
 
 def _refuse_fsdp_options(**options: Any) -> None:

@@ -1,4 +1,4 @@
-"""The DDP communication hook, which passes DDP's buckets to a `Strategy`.
+"""The DDP communication hook, which passes DDP's buckets to a `Method`.
 
 Gradients are copied into buckets of our own, and back when these are averaged. DDP reassigns its
 buckets after the first step, also in a resumed run, and mixes large and small tensors in them.
@@ -27,7 +27,7 @@ from torch.futures import Future
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Bucket, Slot
 from mpitrain.optim.consistency import Sample
-from mpitrain.optim.method.strategy import Strategy
+from mpitrain.optim.method.method import Method
 from mpitrain.utils.gpu_streams import HostCopy, SharedStreams
 from mpitrain.utils.protocols import Work
 from mpitrain.utils.torch_compat import never_compile
@@ -65,14 +65,14 @@ class _Reduction(Enum):
     IN_OWN_BUCKETS = auto()
 
 
-def _choose_reduction(strategy: Strategy) -> _Reduction:
+def _choose_reduction(method: Method) -> _Reduction:
     """Local steps average no gradients, or with between="nodes" those of a node's ranks."""
-    size = strategy.communication.gradient_comm.size
+    size = method.communication.gradient_comm.size
     if size == 1:
         return _Reduction.NOWHERE
-    if not strategy.rounds.local:
+    if not method.rounds.local:
         return _Reduction.IN_OWN_BUCKETS
-    if not strategy.communication.between_nodes:
+    if not method.communication.between_nodes:
         return _Reduction.NOWHERE
     if size == 2:  # their sum has only one order
         return _Reduction.IN_DDP_BUCKETS
@@ -87,7 +87,7 @@ class BucketReducer:
     """
 
     def __init__(self, group: Any, params: Sequence[Tensor], sparse: Sequence[int]) -> None:
-        self.strategy: Strategy | None = None  # without one, this is DDP's plain all-reduce
+        self.method: Method | None = None  # without one, this is DDP's plain all-reduce
         self.finish: Callable[[list[Tensor]], None] = lambda buffers: None
         self.accumulating = False  # whether an earlier backward of this step has been reduced
         self.streams = SharedStreams()  # on which DDP calls the hook
@@ -119,20 +119,20 @@ class BucketReducer:
 
     def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
         """Start to average one of DDP's buckets. After the last one, wait for all of them."""
-        strategy = self.strategy
-        if strategy is None:
+        method = self.method
+        if method is None:
             return _all_reduce(bucket.buffer(), self._group)
         if not self._checked:
             self._check_parameters(bucket)
         if bucket.index() == 0:
-            self._begin(strategy)
-        future = self._start_average(strategy, bucket)
+            self._begin(method)
+        future = self._start_average(method, bucket)
         if bucket.is_last():
-            self._end(strategy)
+            self._end(method)
         return future
 
     def release(self) -> None:
-        self.strategy = None
+        self.method = None
         self.finish = lambda buffers: None
         self._drop_buckets()
 
@@ -165,24 +165,24 @@ class BucketReducer:
             self._kept[bucket] = Memory(bucket.span, bucket.span, list(views[::2]))
         return arena
 
-    def _begin(self, strategy: Strategy) -> None:
+    def _begin(self, method: Method) -> None:
         self._futures = []
         self._ready = {}
         self._in_flight = deque()
         self._sample = None
-        self._reduction = _choose_reduction(strategy)
+        self._reduction = _choose_reduction(method)
         if self._reduction is not _Reduction.IN_OWN_BUCKETS:
             self._drop_buckets()
             return
         if self._arena is None:
-            self._arena = self._assign_buckets(strategy.layout.get("codes"))
+            self._arena = self._assign_buckets(method.communication.gradient_codecs or None)
         for bucket in self._arena.buckets:
             bucket.missing = len(bucket.slots)
-        strategy.communication.transport.begin(self._arena, self.accumulating)
-        if not strategy.rounds.local:
-            self._sample = strategy.drift.take()
+        method.communication.transport.begin(self._arena, self.accumulating)
+        if not method.rounds.local:
+            self._sample = method.drift.take()
 
-    def _start_average(self, strategy: Strategy, bucket: dist.GradBucket) -> Future[Tensor]:
+    def _start_average(self, method: Method, bucket: dist.GradBucket) -> Future[Tensor]:
         """Return the future for DDP. `_end` completes it, except that of a sparse all-reduce."""
         buffer = bucket.buffer()
         if buffer.is_sparse and self._reduction is _Reduction.IN_OWN_BUCKETS:
@@ -191,16 +191,16 @@ class BucketReducer:
         future: Future[Tensor] = Future(devices=[*self.streams.by_device])
         self._futures.append((future, buffer))
         if self._reduction is _Reduction.IN_OWN_BUCKETS:
-            self._add(strategy, bucket)
+            self._add(method, bucket)
         elif self._reduction is _Reduction.IN_DDP_BUCKETS:
-            work = strategy.communication.channel.all_reduce(
+            work = method.communication.channel.all_reduce(
                 buffer, "mean", what=f"bucket {bucket.index()}"
             )
             memory = Memory(allocation=buffer, values=buffer, gradients=[])
             self._in_flight.append(InFlight(work, memory, targets=[]))
         return future
 
-    def _add(self, strategy: Strategy, ddp_bucket: dist.GradBucket) -> None:
+    def _add(self, method: Method, ddp_bucket: dist.GradBucket) -> None:
         """Note the gradients of one of DDP's buckets, and launch those of ours that they fill."""
         params = ddp_bucket.parameters()
         for param, gradient in zip(params, _split(ddp_bucket.buffer(), params), strict=True):
@@ -209,10 +209,10 @@ class BucketReducer:
             slot.used = param.grad is not None
             slot.bucket.missing -= 1
             if slot.bucket.missing == 0:
-                self._launch(strategy, slot.bucket)
-                strategy.communication.advance()
+                self._launch(method, slot.bucket)
+                method.communication.advance()
 
-    def _launch(self, strategy: Strategy, bucket: Bucket) -> None:
+    def _launch(self, method: Method, bucket: Bucket) -> None:
         (part,) = bucket.parts
         memory = self._kept[bucket] if self._kept else self._allocate(bucket)
         gradients = [self._ready.pop(slot) for slot in bucket.slots]
@@ -222,9 +222,9 @@ class BucketReducer:
             self._flags = memory.values[-2 * CHECKSUM_BITS :]
             self._flags.copy_(_as_flags(self._sample.checksum), non_blocking=True)
         if self._kept:
-            work = part.work = strategy.communication.transport.start(part)
+            work = part.work = method.communication.transport.start(part)
         else:
-            work = strategy.communication.transport.start_on(part, memory.values)
+            work = method.communication.transport.start_on(part, memory.values)
         self._in_flight.append(InFlight(work, memory, gradients))
 
     def _allocate(self, bucket: Bucket) -> Memory:
@@ -254,22 +254,22 @@ class BucketReducer:
             torch._foreach_copy_(targets, memory.gradients)
         return memory
 
-    def _end(self, strategy: Strategy) -> None:
+    def _end(self, method: Method) -> None:
         futures, self._futures = self._futures, []
         while self._in_flight:
             self._complete_oldest()
-        self._compare_checksums(strategy)
+        self._compare_checksums(method)
         self.finish([buffer for _, buffer in futures if not buffer.is_sparse])
         for future, buffer in futures:
             future.set_result(buffer)
 
-    def _compare_checksums(self, strategy: Strategy) -> None:
+    def _compare_checksums(self, method: Method) -> None:
         """Report if the flags differed. Those on a GPU are read in the next backward."""
         self._read_flags()
         if self._sample is None or self._arena is None:
             return
         if not (last := self._arena.buckets[-1]).slots:  # no gradient is sent dense
-            self._launch(strategy, last)
+            self._launch(method, last)
             self._complete_oldest()
         flags, self._flags = self._flags, None
         assert flags is not None

@@ -9,16 +9,20 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from mpitrain.compressors.error_feedback import STEPS_KEY
+from mpitrain.optim.hooks.arguments import Parameters
 from mpitrain.optim.hooks.fsdp_mesh import ShardComm
-from mpitrain.optim.hooks.registered import Parameters
-from mpitrain.optim.method.dcp_state import incomplete_mark, is_packed
+from mpitrain.optim.method.dcp_state import incomplete_mark, is_packed, under_own_key, unpack_shard
+from mpitrain.optim.method.method_state import MethodState
 from mpitrain.optim.method.residual_carryover import split_key
+from mpitrain.optim.method.state_format import check_state_dict
 from mpitrain.utils.dtensors import empty_like, is_dtensor, shard_of, shard_position, sharded_like
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.torch_compat import tree_map, unwrapped_name
+from mpitrain.utils.user_code import warn
 
 LOG = get_logger(__name__)
 StateDict = dict[str, Any]
@@ -29,6 +33,70 @@ OTHER_STAGES = (
     "the method's state was saved by other ranks or for other parameters, and is assigned by "
     f"position: {OWN_KEY}, or to change the stages use one key and unique parameter names"
 )
+
+
+class ShardFormat:
+    """The `StateFormat` of an FSDP2 model. The constructor is collective.
+
+    Args:
+        dtensors: The model's parameters.
+        trained: Those that the method trains.
+        shard_comm: The ranks of this replica.
+        replicas: The process group of the ranks with this shard.
+    """
+
+    def __init__(
+        self,
+        dtensors: Parameters,
+        trained: Parameters,
+        shard_comm: ShardComm,
+        replicas: dist.ProcessGroup,
+    ) -> None:
+        first_rank = shard_comm.broadcast_object(dist.get_global_rank(replicas, 0))
+        self.place: Sequence[int] = [shard_comm.rank, shard_comm.size]
+        self.origin: Sequence[int] = [dist.get_world_size(), first_rank]
+        self._dtensors = dtensors
+        self._trained = trained
+        self._shard_comm = shard_comm
+        self._warns = replicas.rank() == 0 and shard_comm.rank == 0
+
+    def for_this_rank(self, own: StateDict, state: MethodState, **more: Any) -> StateDict:
+        return {**own, **more, **state.per_rank(own), "shards": under_own_key(own, self.place)}
+
+    def for_any_ranks(self, own: StateDict) -> StateDict:
+        return join(own, self._dtensors, self._shard_comm)
+
+    def own_part(self, stored: StateDict, state: MethodState) -> StateDict:
+        stored = unpack_shard(stored, self.place)
+        check_state_dict(stored, self.place)
+        if "shard" in stored:
+            return stored
+        stored, problem = own_stages(stored, list(self._trained), self.origin)
+        if problem and self._warns:
+            warn(problem)
+        stored = state.unpack(stored)
+        return split(stored, self._saved_as(stored), self.place)
+
+    def from_dcp_entry(self, entry: StateDict) -> StateDict:
+        if "shard" not in entry:
+            return entry
+        # Of 0.2.0's `state_dict`, DCP has stored a mixture of the shards, unless there was one.
+        if entry["shard"][1] == 1 and "shards" not in entry:
+            return {name: value for name, value in entry.items() if name != "shard"}
+        saved = entry.get("shards", {})
+        return entry | {"shards": {n: saved.get(n) for n in under_own_key(None, self.place)}}
+
+    def empty_shards(self, outline: StateDict) -> dict[Tensor, Tensor]:
+        check_state_dict(outline, self.place)
+        return {
+            tensor: empty_like(param, tensor.dtype)
+            for _, _, tensor, param in _entries(outline["kept"], self._saved_as(outline))
+            if tensor.shape == param.shape
+        }
+
+    def _saved_as(self, stored: StateDict) -> Parameters:
+        """Return the parameters by their saved names. Trained ones match by position."""
+        return self._dtensors | dict(zip(stored["names"], self._trained.values(), strict=False))
 
 
 def join(state: StateDict, params: Parameters, shard_comm: ShardComm) -> StateDict:
@@ -226,15 +294,6 @@ def _are_other_parameters(own: set[str], recorded: set[str]) -> bool:
     if len(own) != len(recorded):
         return True
     return own != recorded and not own.isdisjoint(recorded)
-
-
-def empty_shards(outline: StateDict, params: Parameters) -> dict[Tensor, Tensor]:
-    """Return an empty DTensor for each tensor that has the shape of its parameter."""
-    return {
-        tensor: empty_like(param, tensor.dtype)
-        for _, _, tensor, param in _entries(outline["kept"], params)
-        if tensor.shape == param.shape
-    }
 
 
 def _entries(kept: StateDict, params: Parameters) -> Iterator[tuple[str, str, Any, Any]]:

@@ -1,4 +1,4 @@
-"""Passes the gradient shards of an FSDP2 model to a `Strategy`, while backward runs.
+"""Passes the gradient shards of an FSDP2 model to a `Method`, while backward runs.
 
 After a unit's reduce-scatter, FSDP2 calls the post-accumulate hook of each parameter. The hook
 takes the shard out of `param.grad`, so that a second use of the unit cannot write into a message.
@@ -28,7 +28,7 @@ from torch.utils.hooks import RemovableHandle
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Arena, Bucket, Slot, cut, kinds_of
 from mpitrain.optim.hooks.discarded_gradients import all_cleared
-from mpitrain.optim.method.strategy import Strategy
+from mpitrain.optim.method.method import Method
 from mpitrain.utils import torch_compat
 from mpitrain.utils.dtensors import shard_of, sharded_like
 from mpitrain.utils.dynamo import check_not_compiled_autograd
@@ -88,19 +88,19 @@ class ShardReducer:
         units: Sequence[Unit],
         roots: Mapping[Any, Any],
         params: Sequence[Tensor],
-        strategy: Strategy,
+        method: Method,
         begin: Callable[[], None],
         finish: Callable[[list[Tensor]], None],
     ) -> None:
         self.accumulating = False  # whether an earlier backward of this step has been reduced
         self._units = units
         self._params = params
-        self._strategy = strategy
+        self._method = method
         self._on_begin = begin
         self._finish = finish
 
         # The buckets.
-        self._layout = _layout_of(units, params, strategy)
+        self._layout = _layout_of(units, params, method)
         self._plan = _LaunchPlan(self._layout.buckets)
         self._slots = {id(params[slot.index]): slot for slot in self._layout.slots}
         self._unit_of = {id(param): unit for unit in units for param in unit.params}
@@ -141,7 +141,7 @@ class ShardReducer:
             self._handles.pop().remove()
         for unit in self._units:
             unit.restore_all_reduce(
-                partial(self._strategy.communication.gradient_comm.all_reduce, op="mean")
+                partial(self._method.communication.gradient_comm.all_reduce, op="mean")
             )
 
     @torch_compat.disable_dynamo
@@ -151,7 +151,7 @@ class ShardReducer:
             self._wait()
             self._clear()
             self._waiting.clear()
-            self._strategy.zero_grad()
+            self._method.discard_backward()
         stage = self._stage_of[id(unit.params[0])]
         for tensor in _computed_tensors(output):
             tensor.register_hook(self._begin)
@@ -211,17 +211,17 @@ class ShardReducer:
         `set_requires_all_reduce(False)` it is held, but does not fill its bucket.
         """
         self._begin()
-        strategy = self._strategy
+        method = self._method
         unit = self._unit_of[id(param)]
         slot = self._slots[id(param)]
         bucket = slot.bucket
         gradient = shard_of(param.grad)
         self._follow_writer(gradient, unit)
-        strategy.carryover.add_to_shard(slot.index, gradient)
+        method.carryover.add_to_shard(slot.index, gradient)
         is_due = unit.requires_all_reduce
         if is_due:
             self._missing.setdefault(bucket, set(bucket.slots)).discard(slot)
-        if strategy.rounds.local or strategy.communication.gradient_comm.size == 1:
+        if method.rounds.local or method.communication.gradient_comm.size == 1:
             return
 
         param.grad = None
@@ -258,19 +258,19 @@ class ShardReducer:
             self._launch(bucket)
 
     def _launch(self, bucket: Bucket) -> None:
-        strategy = self._strategy
+        method = self._method
         _, _, compressor, *_ = bucket.kind
         self._writers.wait()
         with self._own_stream():
             if not self._in_flight:
-                strategy.communication.transport.begin(self._layout, self.accumulating)
+                method.communication.transport.begin(self._layout, self.accumulating)
                 for slot in self._layout.slots:
                     slot.used = False
             values, views = self._fill(bucket)
-            work = strategy.communication.transport.start_on(bucket.parts[0], values)
+            work = method.communication.transport.start_on(bucket.parts[0], values)
             self._in_flight[bucket] = work, views
             if compressor is not None:
-                strategy.communication.advance()
+                method.communication.advance()
 
     def _fill(self, bucket: Bucket) -> tuple[Tensor, dict[Slot, Tensor]]:
         """Move a bucket's held gradients into new memory. Return it, and a view for each slot."""
@@ -313,7 +313,7 @@ class ShardReducer:
     def _end(self) -> None:
         held_back = not all(unit.requires_all_reduce for unit in self._units)
         if self._missing or held_back:  # otherwise only the inputs have got gradients
-            self._strategy.checks.note_backward()
+            self._method.checks.note_backward()
         if not self._missing:  # the gradients accumulate
             self._in_backward = False
             return
@@ -334,7 +334,7 @@ class ShardReducer:
 
     def _agree(self) -> tuple[set[Slot], set[Slot]]:
         """Return the slots that any replica has used, and those to reduce twice. Collective."""
-        sample = self._strategy.drift.take()
+        sample = self._method.drift.take()
         flags = self._max_over_replicas(self._own_flags(sample.checksum if sample else 0))
         if sample is not None and sum(flags.checksums) != 0:
             sample.report()
@@ -360,7 +360,7 @@ class ShardReducer:
     def _max_over_replicas(self, own: _PassFlags) -> _PassFlags:
         """All-reduce the flags in one message, and wait for the buckets in flight. Collective."""
         flat = torch.tensor(list(chain.from_iterable(own)), dtype=torch.int32, device="cpu")
-        work = self._strategy.communication.flags_channel.all_reduce(
+        work = self._method.communication.flags_channel.all_reduce(
             flat, op="max", what="used parameters"
         )
         with self._own_stream():  # first, because only their waits launch their later phases
@@ -394,7 +394,7 @@ def _computed_tensors(output: object) -> Iterator[Tensor]:
                 yield from _computed_tensors(getattr(leaf, field.name, None))
 
 
-def _layout_of(units: Sequence[Unit], params: Sequence[Tensor], strategy: Strategy) -> Arena:
+def _layout_of(units: Sequence[Unit], params: Sequence[Tensor], method: Method) -> Arena:
     """Return buckets whose large shards are of one unit, so that none is held for long."""
     shards = [shard_of(param) for param in params]
     large = {id(params[i]): i for i, shard in enumerate(shards) if shard.nbytes >= SMALL_BYTES}
@@ -403,8 +403,8 @@ def _layout_of(units: Sequence[Unit], params: Sequence[Tensor], strategy: Strate
     order: list[int] = []
     groups = []
     apart: dict[str, Any] = {
-        "codes": strategy.communication.codecs,
-        "shardings": strategy.shardings,
+        "codes": method.communication.codecs,
+        "shardings": method.weights.sharding_ids,
     }
     for own in *by_unit, small:
         kinds = kinds_of(shards, own, **apart)

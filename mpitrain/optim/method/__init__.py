@@ -1,1 +1,1 @@
-"""A compressor and a synchronizer, combined, and their state. Read `strategy` first."""
+"""The compressor and the synchronizer of one model. Read `method` first."""

@@ -1,4 +1,4 @@
-"""Opens the channels of one `Strategy`, and returns them when it is released."""
+"""Opens the channels of one `Method`, and returns them when it is released."""
 
 from contextlib import ExitStack
 from typing import Any

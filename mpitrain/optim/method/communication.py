@@ -49,6 +49,7 @@ class Communication:
 
     Attributes:
         gradient_comm: The ranks that average their gradients: all, or this node's.
+        gradient_codecs: The `codecs`, unless backward stays within the node and is exact.
         channel: That of the gradient buckets.
         flags_channel: For host tensors, which must not wait for a device.
         transport: Averages the gradient buckets, dense or compressed.
@@ -82,6 +83,7 @@ class Communication:
         self._cleanup = cleanup
         self.on_device = any(param.device.type != "cpu" for param in params)
         self.between_nodes = self._traits.between == "nodes"
+        self.gradient_codecs = {} if self.between_nodes else codecs
         self._is_plain = not (options["compressor"] or options["synchronizer"])
         self._hierarchy: Hierarchy | None = None
 

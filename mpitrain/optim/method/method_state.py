@@ -56,7 +56,7 @@ RESIDUALS = (*CARRIED, CODEC)  # the kinds of state that differ between ranks
 
 
 class MethodState:
-    """The stored state of a `Strategy`, which registers its parts and then calls `attach`."""
+    """The stored state of a `Method`, which registers its parts and then calls `attach`."""
 
     def __init__(
         self, comm: Comm, names: Sequence[str], options: Options, carryover: ResidualCarryover

@@ -83,6 +83,11 @@ class ModelAverage:
         return bool(self._tensors)
 
     @property
+    def in_sync(self) -> bool:
+        """Whether all ranks have the same model, if only temporarily."""
+        return self.rounds.in_sync or self.active
+
+    @property
     def _is_replica(self) -> bool:
         return self.rounds.local or self.rounds.between_jobs
 

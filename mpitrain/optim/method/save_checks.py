@@ -13,8 +13,10 @@ from mpitrain.utils.user_code import warn
 class SaveChecks:
     """Warns once of each fault, if `warns`. The first backward calls `on_first_backward`."""
 
-    def __init__(self, params: Sequence[Tensor], on_first_backward: Callable[[], None]) -> None:
-        self.warns = True
+    def __init__(
+        self, params: Sequence[Tensor], on_first_backward: Callable[[], None], warns: bool
+    ) -> None:
+        self.warns = warns
         self.given: set[str] = set()
         self._on_first_backward = [on_first_backward]
         # A hook on every parameter would slow each backward. FSDP2's reducer calls us itself.

@@ -28,10 +28,11 @@ class LossScale:
         self._schedulers = schedulers
         self._scaler: torch.amp.GradScaler | None = None  # once it has stepped the optimizer
 
-    def unscale(self, params: Iterable[torch.Tensor], attributes: dict[str, Any]) -> bool:
-        """Unscale the gradients; return False on overflow. `attributes` are the optimizer's."""
+    def unscale(self, params: Iterable[torch.Tensor], optimizer: object | None) -> bool:
+        """Unscale the gradients; return False on overflow. A scaler may step `optimizer`."""
         if self._schedulers.scaler is not None:
             require(SCALING)
+        attributes = {} if optimizer is None else vars(optimizer)
         if "found_inf" not in attributes:
             return True
         self._scaler = self._schedulers.scaler

@@ -285,7 +285,7 @@ def test_a_method_that_loses_to_one_node_is_not_recommended(method, per_node, ad
 
 @pytest.mark.parametrize("methods", [["--methods=common"], ["--methods=all"]])
 def test_lean_diloco_is_the_only_synchronizer_that_is_recommended(methods, capsys, monkeypatch):
-    monkeypatch.setitem(constants.METHODS, "one_bit_diloco", constants.Method(1.0, "at no cost"))
+    monkeypatch.setitem(constants.METHODS, "one_bit_diloco", constants.Rating(1.0, "at no cost"))
     words = ["advise", "--ddp", "--profile=six", "--ranks=4", "--links=1 Gbit/s, 50 us"]
     assert main([*words, *methods]) == 0
     assert "lean" in capsys.readouterr().out.splitlines()[1].lower()

@@ -7,6 +7,7 @@ import mpitrain as mt
 from mpitrain.cli.doctor import one_bit, training_loops
 from mpitrain.comm import threaded
 from mpitrain.compressors import Int1
+from mpitrain.optim.method.method import Method
 from mpitrain.synchronizers.lean import update
 
 
@@ -59,7 +60,7 @@ def test_one_wrong_sign_on_one_rank_fails(monkeypatch, tmp_path):
 
 
 def test_a_resume_without_the_methods_state_fails(monkeypatch, tmp_path):
-    monkeypatch.setattr(mt.DistributedOptimizer, "load_communication_state", lambda *_: [])
+    monkeypatch.setattr(Method, "load_communication_state", lambda *_: [])
     with pytest.warns(UserWarning, match="empty outer momentum"):
         result = check(monkeypatch, tmp_path, (0, 0, 0))
     assert result.startswith("FAIL wrong resume")

@@ -199,7 +199,7 @@ def test_no_gradient_is_lost_across_resumes_on_other_layouts(compressor):
 
 def residual_bytes(opt):
     """Return the size of all storages that the residual buffers hold in their dicts."""
-    parts = (part for _, part in opt._coordinator.strategy.state.parts)
+    parts = (part for _, part in opt.coordinator.method.state.parts)
     buffers = (part for part in parts if isinstance(part, mt.compressors.ResidualBuffer))
     dicts = (x for buffer in buffers for x in vars(buffer).values() if isinstance(x, dict))
     storages = [x.untyped_storage() for each in dicts for x in each.values() if torch.is_tensor(x)]
@@ -235,7 +235,7 @@ def test_residuals_take_a_quarter_of_the_model_on_eight_ranks_per_node(options):
 def test_a_save_averages_small_residuals_in_one_all_reduce():
     def program(comm):
         _, opt = train(comm, 1, compressor="int4")
-        opt._coordinator.strategy.communication.transport.residuals.average((flats := []).append)
+        opt.coordinator.method.communication.transport.residuals.average((flats := []).append)
         return [len(flat) for flat in flats]
 
     assert on(EVEN, program) == [[24 * 32 + 32 * 16]] * 4
@@ -255,13 +255,13 @@ def test_no_gradient_is_lost_in_the_step_after_a_save(event):
         if event == "cleared":
             net[0].weight.grad = None
         elif event == "save":
-            opt._coordinator.strategy.average()
+            opt.coordinator.method._average_state(residuals=True)
         elif event == "twice":
             loss.backward()
         if event != "discarded":
             opt.step()
         if event == "buckets":
-            opt._coordinator.gradients.recut(TABLE["wait_free"], [(i,) for i in range(4)])
+            opt.coordinator.gradients.recut(TABLE["wait_free"], [(i,) for i in range(4)])
         opt.zero_grad()
         loss_of(net, batch(comm.rank, 2)).backward()
         opt.step()
@@ -389,7 +389,7 @@ def test_delayed_deltas_leave_the_node_in_the_step_that_sends_them():
             opt.zero_grad()
             loss_of(net, batch(comm.rank, step)).backward()
             opt.step()
-        channel = opt._coordinator.strategy.communication._hierarchy.cross_channels[0]
+        channel = opt.coordinator.method.communication._hierarchy.cross_channels[0]
         launched = len(channel.log)
         opt.synchronize()
         return launched

@@ -77,7 +77,7 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
             schedule="wait_free",
             compressor="auto",
         )
-        code = next(iter(opt._parts.strategy.communication.codecs.values()))
+        code = next(iter(opt.coordinator.method.communication.codecs.values()))
         clocks.step = lambda: 1 + comm.rank if code.pays != pays else 0.5
         sent = []
         for step in range(4 + TRIAL_STEPS * TRIALS + 6):

@@ -14,7 +14,7 @@ from methods import batch, loss_of, network, sgd, values
 
 import mpitrain as mt
 from mpitrain.comm.threaded import run
-from mpitrain.optim.method import strategy
+from mpitrain.optim.method import communication
 
 network(0)  # drawn before there are threads
 pytestmark = pytest.mark.filterwarnings("ignore:saves, snapshots")
@@ -52,7 +52,7 @@ def on(nodes, program):
 
 def undivided(nodes, program):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(strategy, "can_divide", lambda *_: False)
+        patch.setattr(communication, "can_divide", lambda *_: False)
         return on(nodes, program)
 
 
@@ -261,6 +261,6 @@ def test_weights_that_differ_within_a_node_are_all_averaged():
 def test_renormalized_embeddings_and_overlapping_parameters_are_not_divided():
     memory = torch.zeros(8)
     halves, overlapping = [memory[:4], memory[4:]], [memory[:5], memory[4:]]
-    assert strategy.can_divide(torch.nn.Embedding(2, 2), halves, [])
-    assert not strategy.can_divide(torch.nn.Embedding(2, 2, max_norm=1), halves, [])
-    assert not strategy.can_divide(torch.nn.Embedding(2, 2), overlapping, [])
+    assert communication.can_divide(torch.nn.Embedding(2, 2), halves, [])
+    assert not communication.can_divide(torch.nn.Embedding(2, 2, max_norm=1), halves, [])
+    assert not communication.can_divide(torch.nn.Embedding(2, 2), overlapping, [])

@@ -171,10 +171,10 @@ def test_an_error_in_an_exchange_leaves_the_model_and_anchors_of_the_last_round(
         net = network()
         opt = wrap(net, comm)
         train(net, opt, range(2))
-        opt._parts.strategy.rounds._method._outer.wait = fail
+        opt.coordinator.method.rounds._method._outer.wait = fail
         with pytest.raises(TimeoutError):
             train(net, opt, range(2, 4))
-        del opt._parts.strategy.rounds._method._outer.wait
+        del opt.coordinator.method.rounds._method._outer.wait
         anchors = copy.deepcopy(
             opt.communication_state()["plan"]["method"]["rounds"]["way"]["anchors"]
         )
