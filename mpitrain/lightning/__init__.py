@@ -5,7 +5,6 @@ each other relatively, and Lightning only through that file.
 """
 
 try:
-    from mpitrain.lightning.strategy import FINISHED, KEY, STOPPED  # noqa: F401, I001
     from mpitrain.lightning.strategy import MPITrainStrategy, last_checkpoint
 except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] != "lightning":

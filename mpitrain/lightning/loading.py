@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path, PosixPath, PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.serialization import get_unsafe_globals_in_checkpoint
 
@@ -20,13 +20,23 @@ from mpitrain.utils.log import get_logger
 from . import internals
 from .framework import TorchCheckpointIO, get_filesystem, rank_zero_only, rank_zero_warn
 from .history import find_newest, is_truncated, read_history
-from .restart import savers
-from .run_files import label_of, read_labels
+from .restart import Choice, savers
+from .run_files import STOPPED, RunFiles, label_of, read_labels
 
 LOG = get_logger(__name__)
 PATH_TYPES = (PosixPath, PurePosixPath)  # harmless to unpickle, but not on torch's list
 PATH_NAMES = {f"{kind.__module__}.{kind.__name__}" for kind in PATH_TYPES}
 Launcher = internals.Launcher  # pickled strategies of 0.3.0 name it
+
+
+class FitCall(NamedTuple):
+    """The arguments of `Trainer.fit`."""
+
+    trainer: Any
+    module: Any
+    datamodule: Any
+    ckpt_path: Any
+    weights_only: bool | None
 
 
 def launch(
@@ -39,16 +49,48 @@ def launch(
         is_fit = trainer is not None and trainer.state.fn == "fit"
         if is_fit and "ckpt_path" in call.arguments:
             data = call.arguments.get("datamodule"), call.arguments.get("train_dataloaders")
-            call.arguments["ckpt_path"] = trainer.strategy._choose_checkpoint(
+            fit = FitCall(
                 trainer,
                 module=call.arguments.get("model"),
                 datamodule=next((x for x in data if hasattr(type(x), "hparams")), None),
-                path=call.arguments["ckpt_path"],
+                ckpt_path=call.arguments["ckpt_path"],
                 weights_only=call.arguments.get("weights_only"),
             )
+            call.arguments["ckpt_path"] = trainer.strategy._choose_checkpoint(fit)
         return function(*call.args, **call.kwargs)
 
     return type(launcher).launch(launcher, run, trainer=trainer)
+
+
+def choose(fit: FitCall, files: RunFiles, resume: bool, offered: Choice | None) -> Choice:
+    """Find the checkpoint to load, and make `files` those of the run that it continues. On rank 0.
+
+    Args:
+        resume: The option of the strategy.
+        offered: What `last_checkpoint` has returned, if the program has called it.
+    """
+    search = Search(fit.trainer, fit.module, fit.weights_only)
+    own_save = search.own_save(files.program)
+    named = fit.ckpt_path or internals.assigned_path(fit.trainer)
+    says_last = fit.ckpt_path == "last"
+    takes_offer = offered is not None and fit.ckpt_path == offered.path
+
+    if takes_offer or (resume and (says_last or not named)):
+        newest = search.newest(run_of=own_save)
+        choice = Choice(newest or ("last" if says_last else None), is_automatic=True)
+    elif own_save is not None:
+        choice = Choice(own_save, is_automatic=True)
+    else:
+        choice = Choice(named, is_automatic=says_last)
+    if choice.path == "last":
+        choice = Choice(search.last(), is_automatic=True)
+
+    files.diverged = search.diverged
+    choice = choice._replace(is_last=says_last and not resume)
+    if choice.path in (None, False, "last"):
+        return choice
+    joins_run = files.continue_from(str(choice.path), choice.is_automatic)
+    return choice._replace(is_restart=choice.path == own_save, joins_run=joins_run)
 
 
 class Search:
@@ -97,19 +139,18 @@ class Search:
             counts = {job: count for job, count in counts.items() if job == launches.job_id()}
         return bool(launches.is_restart_of(counts))
 
-    def last(self, stopped: str) -> str | None:
+    def last(self) -> str | None:
         """Resolve `ckpt_path="last"`. Return "last" if Lightning has none, and is to say so.
 
-        Lightning's own choice stands unless it has diverged, or the run has a file whose name
-        begins with `stopped`. Lightning tells runs apart by the directory of `ModelCheckpoint`, so
-        they may share a root.
+        Lightning's own choice stands unless it has diverged, or the run has saved at a stop.
+        Lightning tells runs apart by the directory of `ModelCheckpoint`, so they may share a root.
         """
         trainer = self._trainer
         folders = _saver_folders(trainer)
         is_of_this_run = cache(partial(_is_of_this_run, trainer, folders, self._weights_only))
 
         def is_own_stop(path: str) -> bool:
-            return Path(path).name.startswith(stopped) and is_of_this_run(path)
+            return Path(path).name.startswith(STOPPED) and is_of_this_run(path)
 
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # that there is none

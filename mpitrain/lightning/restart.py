@@ -42,6 +42,16 @@ class Choice(NamedTuple):
     is_automatic: bool = False  # False if the program has named it
     is_restart: bool = False  # this is an automatic restart of the `fit` that saved it
     joins_run: bool = False  # it continues the run that saved it, and does not branch from that
+    is_last: bool = False  # the program passes ckpt_path="last", without resume=True
+
+
+class FitSettings(NamedTuple):
+    """The settings of a `fit`, before a checkpoint, a scheduler or a hook changes them."""
+
+    experiment: Experiment  # `add_loaders` completes it
+    limits: dict[str, Any]  # those that can end the run
+    accumulation: int
+    searches_rate: bool
 
 
 class _LoaderParts(NamedTuple):
@@ -69,8 +79,17 @@ def is_tuning(trainer: Any) -> bool:
 # -- the experiment ------------------------------------------------------------------------------
 
 
-def describe(trainer: Any) -> Experiment:
-    """Describe the settings, before a checkpoint or a scheduler changes them."""
+def describe(trainer: Any, searches_rate: bool) -> FitSettings:
+    """Return the settings, once the optimizers exist and before they load a checkpoint."""
+    return FitSettings(
+        experiment=_describe_experiment(trainer),
+        limits=_describe_limits(trainer),
+        accumulation=trainer.accumulate_grad_batches,
+        searches_rate=searches_rate,
+    )
+
+
+def _describe_experiment(trainer: Any) -> Experiment:
     strategy = trainer.strategy
     experiment = Experiment(strategy.experiment, trainer.lightning_module, trainer.world_size)
     method = dict(resolve_method(strategy.compressor, strategy.synchronizer or "bsp"))
@@ -138,11 +157,12 @@ def hyperparameters(trainer: Any) -> Hyperparameters:
     return Hyperparameters(list(trainer.optimizers), schedulers(trainer))
 
 
-def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None:
+def add_loaders(settings: FitSettings, trainer: Any) -> None:
     """Describe the training data on rank 0, unless it may change with the epoch."""
     if trainer.reload_dataloaders_every_n_epochs or not trainer.is_global_zero:
         return
-    batches_per_step = accumulation * trainer.world_size
+    experiment = settings.experiment
+    batches_per_step = settings.accumulation * trainer.world_size
     batch_sizes = []
     for index, loader in enumerate(CombinedLoader(trainer.train_dataloader).flattened):
         parts = _inspect_loader(loader)
@@ -152,7 +172,7 @@ def add_loaders(experiment: Experiment, trainer: Any, accumulation: int) -> None
         experiment.add({f"{name}'s sampler": order}, refused=Refused.ALWAYS)
         batch_sizes.append(_global_batch_size(parts.batch_sampler, batches_per_step))
     experiment.add({"the global batch size": batch_sizes}, refused=Refused.ALWAYS, scales=True)
-    steps = trainer.num_training_batches / accumulation
+    steps = trainer.num_training_batches / settings.accumulation
     experiment.add({"the steps of an epoch": steps}, per_rank=True)
 
 
@@ -223,7 +243,7 @@ def judge(
 # -- the end of the run --------------------------------------------------------------------------
 
 
-def describe_limits(trainer: Any) -> dict[str, Any]:
+def _describe_limits(trainer: Any) -> dict[str, Any]:
     """Return the settings that can end a run. A `Timer` restores its own stop."""
     limits = _read_settings(trainer, LENGTHS)
     for each in trainer.callbacks:

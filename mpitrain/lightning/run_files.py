@@ -31,6 +31,9 @@ from .history import exists, listed_name, read_history, replace_text
 
 LOG = get_logger(__name__)
 LABELS = "checkpoints.json"
+STOPPED = "stopped-step="  # how the name of a checkpoint at a stop begins
+FINISHED = "finished-step="  # and of one at the end of training
+LATEST = "latest-step="  # and of one after an epoch, if the program saves only its best model
 
 
 def read_labels(root: str) -> dict[str, Any]:

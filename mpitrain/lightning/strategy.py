@@ -3,23 +3,8 @@
 It adapts `register_compression`, `register_synchronizer` and `Ending`. The method's state and
 the ranks' random generators are stored under the key "mpitrain" of Lightning's own checkpoints.
 
-Lightning performs a resume itself, and calls the strategy on the way. In this order:
-
-    _choose_checkpoint          replaces `ckpt_path`; the launcher calls it (`loading.launch`)
-    load_checkpoint             reads the file
-    load_model_state_dict       loads the weights, and prepares the callbacks for their states
-    setup                       registers the method, and describes this start's settings
-    load_optimizer_state_dict   restores an early stop and the position in the loop, and then the
-                                states of the optimizers and the method
-    process_dataloader          skips the batches that are done
-    on_train_start              compares the settings, which include the loaders, restores the
-                                generators and metrics, and does what was due after the save;
-                                before the program's hooks, `_apply_edits` has run
-    on_train_batch_start        forgets the checkpoint
-
-A run that has ended never reaches `on_train_start`, so `_restore_loop` compares its settings.
-`position` knows Lightning's loop, `restart` the settings and callbacks, and `history` and
-`run_files` the files.
+`loading` chooses the checkpoint, `resume` has the steps of a resume, and `history` and `run_files`
+know the files.
 """
 
 from __future__ import annotations
@@ -42,10 +27,8 @@ from mpitrain import config, trace
 from mpitrain.checkpoint.adapter_nan import diverged, find_nan
 from mpitrain.checkpoint.agree import described
 from mpitrain.checkpoint.contents import modules, rng
-from mpitrain.checkpoint.contents.hyperparameters import Hyperparameters
 from mpitrain.checkpoint.experiment import check_name
 from mpitrain.checkpoint.finished_runs import note_requeue, note_result
-from mpitrain.checkpoint.settings import summarize
 from mpitrain.checkpoint.storage import aside, fence
 from mpitrain.comm.stopping import begin_training
 from mpitrain.errors import NotInThisVersion, SaveFailed, UsageError
@@ -60,10 +43,9 @@ from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
 from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.log import get_logger
-from mpitrain.utils.subclasses import has_mean, values_of
 from mpitrain.utils.torch_compat import module_metadata
 
-from . import internals, loading, restart
+from . import loading, restart
 from .averaging import AveragingScope
 from .framework import (
     PACKAGE,
@@ -76,19 +58,16 @@ from .framework import (
     is_overridden,
     rank_zero_info,
     rank_zero_only,
-    rank_zero_warn,
 )
 from .history import append_history, find_newest, read_history
-from .loaders import PositionedLoader, has_our_sampler, reload_train_loader, set_epoch
-from .position import LoopPosition, describe_epoch, ends_epoch, ends_run, validation_is_due
-from .restart import Choice
-from .run_files import RunFiles
+from .loaders import PositionedLoader, has_our_sampler, set_epoch
+from .position import describe_epoch, ends_epoch, ends_run, validation_is_due
+from .restart import Choice, FitSettings
+from .resume import Hook, Resume, weights_of
+from .run_files import FINISHED, LATEST, STOPPED, RunFiles
 
 LOG = get_logger(__name__)
 KEY = "mpitrain"
-STOPPED = "stopped-step="  # how the name of a checkpoint at a stop begins
-FINISHED = "finished-step="  # and of one at the end of training
-LATEST = "latest-step="  # and of one after an epoch, if the program saves only its best model
 
 
 def last_checkpoint(trainer: Trainer) -> str | None:
@@ -105,9 +84,9 @@ def last_checkpoint(trainer: Trainer) -> str | None:
         return find_newest(trainer.default_root_dir)
     search = loading.Search(trainer, strategy.lightning_module, weights_only=None)
     strategy._records_end = True
-    strategy._asks_for_newest = True
-    strategy._newest = search.newest()
-    return strategy._newest
+    newest = search.newest()
+    strategy._offered = Choice(newest)
+    return newest
 
 
 class MPITrainStrategy(DDPStrategy):
@@ -180,8 +159,6 @@ class MPITrainStrategy(DDPStrategy):
         ```
     """
 
-    keep_divided = False  # for pickles of earlier releases
-
     def __init__(
         self,
         compressor: CompressorArgument = None,
@@ -203,30 +180,22 @@ class MPITrainStrategy(DDPStrategy):
         self.keep_divided = keep_divided
         # The parts of a `fit`.
         self.method: DDPState | FSDPState | None = None
-        self._monitor: Ending | None = None
+        self._ending: Ending | None = None
         self._averaging: AveragingScope | None = None
         self._hooks: list[Callback] = []  # among the trainer's callbacks during `fit`
         self._synchronized: Any = None  # the optimizers whose steps the synchronizer counts
-        # Resuming.
-        self._loaded: Mapping[str, Any] = {}  # our entry in the checkpoint of a resume
-        self._position: LoopPosition | None = None  # from a resume to its first batch
-        self._resumes = False  # the next load is the resume; a Tuner's come in the middle of `fit`
-        self._default_savers: list[Any] = []  # the `ModelCheckpoint`s without a `dirpath`
-        self._settings: Any = None  # the `Experiment` of this `fit`
-        self._newest: str | None = None  # what `last_checkpoint` has returned
-        self._choice = Choice()
-        self._before_load: Hyperparameters | None = None  # until edits are applied
+        # Starting a `fit`, in the order in which these become known.
+        self._offered: Choice | None = None  # by `last_checkpoint`
+        self._choice: Choice | None = None
         self._searches_rate = False  # noted before a resume removes the callback that does
-        self._limits: dict[str, Any] = {}  # the settings that can end this `fit`
-        self._accumulation = 1  # before hooks change it
-        # What the program's way of resuming implies.
-        self._records_end = False  # a program that uses no checkpoints gets none
-        self._asks_for_newest = False  # it has called `last_checkpoint`
-        self._asks_for_last = False  # it passes ckpt_path="last", without resume=True
-        self._checks_saves = False  # whether to check that the next start could read a save
-        self._has_chosen = False  # whether Lightning has let us choose a checkpoint
+        self._default_savers: list[Any] = []  # the `ModelCheckpoint`s without a `dirpath`
+        self._fit_settings: FitSettings | None = None
+        self._expects_resume = False  # in the next load; a Tuner's come in the middle of `fit`
+        self._resume: Resume | None = None  # until the first batch
         # Saving.
         self._files: RunFiles | None = None  # on rank 0
+        self._records_end = False  # a program that uses no checkpoints gets none
+        self._checks_saves = False  # whether to check that the next start could read a save
         self._saved_at: tuple[int, int, bool] | None = None  # `_progress` at the last save
         self._trained: dict[str, torch.Tensor] = {}  # the weights before `on_train_end`
         self._method_state: dict[str, Any] | None = None  # of the save in progress
@@ -243,7 +212,12 @@ class MPITrainStrategy(DDPStrategy):
         return f"<{type(self).__name__} for 'import {PACKAGE}'; {remedy}>"
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_files": None}  # it holds a lock
+        """Leave out a lock, a channel and a generator. A loader's spawned workers may get this."""
+        return super().__getstate__() | {"_files": None, "_ending": None, "_resume": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """The pickles of earlier releases lack some attributes."""
+        super().__setstate__(vars(MPITrainStrategy()) | state)
 
     @property
     def _run_files(self) -> RunFiles:
@@ -289,7 +263,7 @@ class MPITrainStrategy(DDPStrategy):
         self.method = None
         self._synchronized = None
         self._averaging = None
-        self._position = None
+        self._resume = None
         self._saved_at = None
         self._default_savers = [x for x in restart.savers(self._trainer) if x.dirpath is None]
 
@@ -297,7 +271,7 @@ class MPITrainStrategy(DDPStrategy):
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
-        if self.resume and not self._has_chosen:
+        if self.resume and self._choice is None:
             raise NotInThisVersion(
                 f"resume=True does not work with this version of {PACKAGE}, which passes no "
                 "ckpt_path to the launcher: leave it out, and give fit "
@@ -308,19 +282,16 @@ class MPITrainStrategy(DDPStrategy):
         if launch.is_measuring():
             for saver in restart.savers(trainer):
                 saver.save_last = None  # Lightning itself would replace a link
-        self._resumes = trainer.ckpt_path is not None
+        self._expects_resume = trainer.ckpt_path is not None
         self._postponed = False
         self._stop_is_final = False
-        self._accumulation = trainer.accumulate_grad_batches
         self.method = self._register()
         if self.method is not None:
-            method_of(self.method).exit_check.disable()
+            method = method_of(self.method)
+            method.exit_check.disable()
             has_synchronizer = self._synchronized is not None
-            self._averaging = AveragingScope(
-                trainer, method_of(self.method), local=has_synchronizer
-            )
-        self._settings = restart.describe(trainer)
-        self._limits = restart.describe_limits(trainer)
+            self._averaging = AveragingScope(trainer, method, local=has_synchronizer)
+        self._fit_settings = restart.describe(trainer, self._searches_rate)
 
     def _add_callbacks(self, trainer: Any) -> None:
         first = _BeforeCallbacks()
@@ -346,112 +317,75 @@ class MPITrainStrategy(DDPStrategy):
             self.model, optimizers, self.synchronizer, compressor=self.compressor, scaler=scaler
         )
 
-    def _start_monitor(self) -> None:
+    def _catch_signals(self) -> None:
         """Take over the signals. Lightning sets its handlers after `setup`, and restores all."""
-        if self._monitor is not None or self._trainer.state.fn != "fit":
+        if self._ending is not None or self._trainer.state.fn != "fit":
             return
-        self._monitor = begin_training(dist.group.WORLD)
+        self._ending = begin_training(dist.group.WORLD)
         self._step = self._trainer.global_step
         steps.note_loaded(self._step)
-        if self._position is not None and self.is_global_zero:
-            self._monitor.resumed(self._step)
-            self._note_load()
-
-    def _note_load(self) -> None:
-        """Saves count as the root's, wherever a `ModelCheckpoint` puts them."""
-        root = self._trainer.default_root_dir
-        path = str(self._trainer.ckpt_path)
-        directory = root if path in read_history(root) else os.path.dirname(path)
-        resumes.note_load(directory, self._step, is_newest=self._choice.is_automatic)
+        if self._resume is not None and self.is_global_zero:
+            self._resume.record_load(self._ending)
 
     def on_exception(self, exception: BaseException) -> None:
-        if self._monitor is not None:
-            self._monitor.abort_training()
-            self._monitor = None
+        if self._ending is not None:
+            self._ending.abort_training()
+            self._ending = None
         if self._averaging is not None:
             self._averaging.close(exception)
         super().on_exception(exception)
 
     def teardown(self) -> None:
-        if self._monitor is not None:
-            self._monitor.end_training(finished=True)
-            self._monitor = None
+        if self._ending is not None:
+            self._ending.end_training(finished=True)
+            self._ending = None
         if self._hooks:
             trainer: Any = self._trainer
             trainer.callbacks = [each for each in trainer.callbacks if each not in self._hooks]
         if self._files is not None:
             self._files.release()
-        self._loaded = {}
-        self._before_load = None
+        self._resume = None
         self._trained = {}
         super().teardown()
 
     # -- resuming, in the order of the calls -----------------------------------------------------
 
-    def _choose_checkpoint(
-        self, trainer: Any, module: Any, datamodule: Any, path: Any, weights_only: bool | None
-    ) -> Any:
-        """Return the `ckpt_path` for a `fit` that was called with `path`. Collective.
+    def _choose_checkpoint(self, fit: loading.FitCall) -> Any:
+        """Return the `ckpt_path` that `fit` is to use. Collective.
 
         Trial runs keep what they were given.
         """
-        self._has_chosen = True
-        self._checks_saves = weights_only is not False
-        self._searches_rate = restart.searches_rate(trainer)
-        self._choice = Choice(path)
-        self._asks_for_last = False
-        if trainer.fast_dev_run or restart.is_tuning(trainer):
-            return path
+        self._checks_saves = fit.weights_only is not False
+        self._searches_rate = restart.searches_rate(fit.trainer)
+        self._choice = Choice(fit.ckpt_path)
+        if fit.trainer.fast_dev_run or restart.is_tuning(fit.trainer):
+            return fit.ckpt_path
         super().setup_environment()  # for the broadcast: rank 0 alone searches
-        self._asks_for_last = path == "last" and not self.resume
-        if self.resume or path == "last":
+        if self.resume or fit.ckpt_path == "last":
             self._records_end = True
         found: Any = None
         try:
             if self.is_global_zero:
-                self._begin_files(trainer, restart.identify_program(trainer, module, datamodule))
-                found = self._search(trainer, module, path, weights_only)
+                found = loading.choose(fit, self._begin_files(fit), self.resume, self._offered)
         except OSError as error:
             found = error
         found = self.broadcast(found)
         if isinstance(found, OSError):
             raise found
         self._choice = found
-        return self._choice.path if self._choice.is_automatic else path
+        return found.path if found.is_automatic else fit.ckpt_path
 
-    def _begin_files(self, trainer: Any, program: list[str]) -> None:
+    def _begin_files(self, fit: loading.FitCall) -> RunFiles:
         """Begin a new run, unless this is a further `fit` of a trainer that has trained."""
-        root = trainer.default_root_dir
-        if self._files is None or not trainer.global_step:
+        root = fit.trainer.default_root_dir
+        if self._files is None or not fit.trainer.global_step:
             self._files = RunFiles(root)
-        self._files.program = program
-        if self.resume or self._asks_for_newest:
+        self._files.program = restart.identify_program(fit.trainer, fit.module, fit.datamodule)
+        if self.resume or self._offered is not None:
             self._files.claim(root)
         if os.path.isdir(root):
             fence.remove_superseded(root)
-
-    def _search(self, trainer: Any, module: Any, path: Any, weights_only: bool | None) -> Choice:
-        """Find the checkpoint to load, and the run that this start then belongs to. For rank 0."""
-        files = self._run_files
-        search = loading.Search(trainer, module, weights_only)
-        own_save = search.own_save(files.program)
-        named = path or internals.assigned_path(trainer)
-        has_asked = self._asks_for_newest and path == self._newest
-        if has_asked or (self.resume and (path == "last" or not named)):
-            choice = Choice(
-                search.newest(run_of=own_save) or (path if path == "last" else None), True
-            )
-        elif own_save is not None:
-            choice = Choice(own_save, True)
-        else:
-            choice = Choice(named, path == "last")
-        if choice.path == "last":
-            choice = Choice(search.last(STOPPED), True)
-        files.diverged = search.diverged
-        if choice.path in (None, False, "last"):
-            return choice
-        joins_run = files.continue_from(str(choice.path), choice.is_automatic)
-        return choice._replace(is_restart=choice.path == own_save, joins_run=joins_run)
+        return self._files
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> Any:
         allowed = torch.serialization.get_safe_globals()  # the context would remove these too
@@ -466,62 +400,31 @@ class MPITrainStrategy(DDPStrategy):
         super().load_model_state_dict({**checkpoint, "state_dict": saved}, strict)
         if trainer.state.fn == "fit":
             # A branch from an older checkpoint must not delete the best model of the first run.
-            continuing_savers = self._default_savers if self._choice.joins_run else []
+            joins_run = self._choice is not None and self._choice.joins_run
+            continuing_savers = self._default_savers if joins_run else []
             restart.prepare_callbacks(trainer, checkpoint, defaults=continuing_savers)
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         entry = dict(checkpoint.get(KEY, {}))
         method_state = entry.pop("method", None)
-        if self._resumes:
-            self._restore_loop(entry)
-            self._before_load = restart.hyperparameters(self._trainer)
+        if self._expects_resume:
+            self._expects_resume = False
+            self._begin_resume(entry)
         super().load_optimizer_state_dict(checkpoint)
         if method_state is not None:
             self._load_method_state(method_state)
 
-    def _restore_loop(self, entry: dict[str, Any]) -> None:
-        """Return to the place of the save. Lightning has just loaded the counters of its loop."""
-        self._restore_stop(entry)
-        position = self._restore_position(entry)
-        if position.finished:
-            self._end_without_training()
-        else:
-            self._restore_trained_weights(entry)
-
-    def _restore_stop(self, entry: Mapping[str, Any]) -> None:
-        if restart.stop_still_holds(entry.get("stopped_by"), self._limits):
-            self._trainer.should_stop = True
-            self._stop_is_final = True
-
-    def _restore_position(self, entry: Mapping[str, Any]) -> LoopPosition:
-        """Correct Lightning's counters, and keep the position and `entry` until the first batch."""
-        trainer = self._trainer
-        position = LoopPosition(trainer, entry)
-        self._position = position
-        self._resumes = False
-        self._loaded = entry
-        has_started_loader = trainer.train_dataloader is not None
-        if has_started_loader or position.finished:  # the settings to compare include the loaders
-            reload_train_loader(trainer)
-        return position
-
-    def _end_without_training(self) -> None:
-        """Leave the program as it was when the saved run ended."""
-        trainer = self._trainer
-        self._compare_settings(finished=True)
-        note_result(trainer.default_root_dir, self.is_global_zero)
-        self._restore_generators()
-        self._restore_metrics()
-        rank_zero_info(
-            f"mpitrain: nothing to train: the run ended at step {trainer.global_step}; to "
-            "continue it, raise max_epochs, max_steps or the limit that stopped it"
+    def _begin_resume(self, entry: Mapping[str, Any]) -> None:
+        assert self._fit_settings is not None
+        self._resume = Resume(
+            self._trainer,
+            entry,
+            choice=self._choice or Choice(),
+            settings=self._fit_settings,
+            before_validation=self._expect_validation,
         )
-
-    def _restore_trained_weights(self, entry: Mapping[str, Any]) -> None:
-        """Undo what hooks wrote into the model when the saved run ended."""
-        trained = entry.get("trained", {})
-        for name, tensor in self._weights().items():
-            tensor.copy_(trained.get(name, tensor))
+        self._stop_is_final |= self._resume.keeps_stop
+        self._resume.advance(Hook.LOAD_OPTIMIZERS)
 
     def _load_method_state(self, method_state: dict[str, Any]) -> None:
         if self.method is None:
@@ -550,73 +453,35 @@ class MPITrainStrategy(DDPStrategy):
         return PositionedLoader(dataloader, lambda: trainer.current_epoch, self._batches_done)
 
     def _batches_done(self) -> int:
-        return 0 if self._position is None else self._position.batches_done()
+        return 0 if self._resume is None else self._resume.batches_done()
 
-    def _apply_edits(self) -> None:
-        """Give the loaded optimizers and schedulers the settings that the user has edited.
-
-        Hooks may replace an optimizer, whose first values then prove nothing. So it takes a change
-        in what `configure_optimizers` has returned at the two starts.
-        """
-        before, self._before_load = self._before_load, None
-        if before is None:
+    def _before_train_start(self) -> None:
+        if self._resume is None:
             restart.hyperparameters(self._trainer).remember()
-            return
-        edits = self._settings.find_edits(self._loaded.get("experiment"))
-        if edits and self._searches_rate:
-            rank_zero_warn(
-                f"{summarize(edits)}, but a run whose rate was searched keeps its saved settings; "
-                "assign the new ones in on_train_start"
-            )
-        elif edits:
-            before.apply_edits(self._loaded.get("settings"), True, warns=self.is_global_zero)
-            rank_zero_info(f"mpitrain: continuing with edited settings: {summarize(edits)}")
         else:
-            before.resolve(self._loaded.get("settings") or {}, keep=False, warns=False)
+            self._resume.advance(Hook.BEFORE_TRAIN_START)
 
     def on_train_start(self) -> None:
-        """Start the monitor, and complete a resume."""
-        self._start_monitor()
-        self._compare_settings(finished=False)
-        if self._asks_for_last and self.is_global_zero:  # such runs may share a root
-            for saver in restart.savers(self._trainer):
-                self._run_files.claim(str(saver.dirpath))
-        if not self._trainer.should_stop:
-            restart.forget_early_stop(self._trainer)
-        if self._position is not None:
-            self._restore_generators()
-            self._restore_metrics()
-            self._position.catch_up(before_validation=self._expect_validation)
-
-    def _compare_settings(self, finished: bool) -> None:
-        """Add the loaders to the settings, and compare these with a resumed run's. Collective."""
         trainer = self._trainer
-        restart.add_loaders(self._settings, trainer, self._accumulation)
-        if self._position is not None:
-            restart.judge(trainer, self._settings, self._loaded, finished, self._choice)
-
-    def _restore_generators(self) -> None:
-        generators = self._loaded.get("generators")
-        if not generators:
-            return
-        if self.global_rank < len(generators):
-            rng.restore(generators[self.global_rank] or {})
-        else:
-            rng.seed_new_rank(self.global_rank, generators[0] or {})
-
-    def _restore_metrics(self) -> None:
-        for name, value in self._loaded.get("metrics", {}).items():
-            self._trainer.callback_metrics[name] = value.to(self.root_device)
-
-    # -- training and validation -----------------------------------------------------------------
+        self._catch_signals()
+        assert self._fit_settings is not None
+        restart.add_loaders(self._fit_settings, trainer)
+        if self._choice is not None and self._choice.is_last and self.is_global_zero:
+            for saver in restart.savers(trainer):  # such runs may share a root
+                self._run_files.claim(str(saver.dirpath))
+        if not trainer.should_stop:
+            restart.forget_early_stop(trainer)
+        if self._resume is not None:
+            self._resume.advance(Hook.AFTER_TRAIN_START)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        if self._position is not None:  # the first batch after a resume
-            self._trainer.fit_loop.on_iteration_done()  # or plateau schedulers skip this epoch
-        self._loaded = {}
-        self._position = None
+        if self._resume is not None:
+            self._resume.advance(Hook.FIRST_BATCH)
+            self._resume = None
         self._continue_round()  # a Tuner removes our callbacks
         self._check_optimizers()
+
+    # -- training and validation -----------------------------------------------------------------
 
     def _check_optimizers(self) -> None:
         """Raise UsageError if an optimizer whose steps the synchronizer counts was replaced."""
@@ -644,7 +509,7 @@ class MPITrainStrategy(DDPStrategy):
             self._averaging.generators = rng.capture()
 
     def on_validation_start(self) -> None:
-        self._start_monitor()  # the sanity check precedes `on_train_start`
+        self._catch_signals()  # the sanity check precedes `on_train_start`
         if self._averaging is not None:
             self._averaging.open()
 
@@ -668,16 +533,16 @@ class MPITrainStrategy(DDPStrategy):
     def _after_batch(self) -> None:
         """Stop if requested, but only after an optimizer step: checkpoints hold no gradients."""
         trainer = self._trainer
-        monitor = self._monitor
-        if monitor is None or trainer.global_step == self._step:
+        ending = self._ending
+        if ending is None or trainer.global_step == self._step:
             return
         self._step = trainer.global_step
         steps.note_step(self._step)
         if ends_run(trainer):
             self._synchronize()  # for the hooks that run before our `on_train_end`
             return
-        if not monitor.should_stop():
-            if monitor.should_save():
+        if not ending.should_stop():
+            if ending.should_save():
                 path = self._save(STOPPED)
                 rank_zero_info(f"mpitrain: asked to save; step {self._step} is saved in {path}")
             return
@@ -686,17 +551,17 @@ class MPITrainStrategy(DDPStrategy):
         if hooks_are_due and not self._postponed:
             self._postponed = True
         else:
-            self._save_and_exit(monitor)
+            self._save_and_exit(ending)
 
-    def _save_and_exit(self, monitor: Ending) -> NoReturn:
-        result = monitor.outcome
+    def _save_and_exit(self, ending: Ending) -> NoReturn:
+        result = ending.outcome
         assert result is not None
         is_requeue = result.verdict == outcome.REQUEUE
         path = self._save(STOPPED)
         rank_zero_info(f"mpitrain: {result.why}; step {self._step} is saved in {path}")
         if is_requeue:
             note_requeue(self.is_global_zero)
-        monitor.end_training(finished=False)
+        ending.end_training(finished=False)
         if is_requeue:
             _trigger_auto_requeue(self.cluster_environment)
         raise SystemExit(result.code if self.is_global_zero else 0)
@@ -709,12 +574,13 @@ class MPITrainStrategy(DDPStrategy):
     def _before_train_end(self) -> None:
         """Keep the weights for a longer run: hooks may replace them by their moving average."""
         self._synchronize()
-        self._trained = {name: x.to("cpu", copy=True) for name, x in self._weights().items()}
+        weights = weights_of(self._trainer.lightning_module)
+        self._trained = {name: x.to("cpu", copy=True) for name, x in weights.items()}
 
     def on_train_end(self) -> None:
         """Record the end, unless the last checkpoint shows it."""
         trainer: Any = self._trainer
-        weights = self._weights()
+        weights = weights_of(trainer.lightning_module)
         if not self._trained:  # a Tuner's trial
             self._synchronize()
             return
@@ -731,9 +597,8 @@ class MPITrainStrategy(DDPStrategy):
     def _keep_only_overwritten(self, weights: Mapping[str, torch.Tensor]) -> None:
         """Reduce `_trained` to the weights that hooks have changed since `_before_train_end`."""
         for name in list(self._trained):
-            if name not in weights or sketch_digest(weights[name]) == sketch_digest(
-                self._trained[name]
-            ):
+            before = sketch_digest(self._trained[name])
+            if name not in weights or sketch_digest(weights[name]) == before:
                 del self._trained[name]
 
     def _has_changed_since_save(self) -> bool:
@@ -743,15 +608,6 @@ class MPITrainStrategy(DDPStrategy):
         trainer = self._trainer
         epochs: Any = trainer.fit_loop.epoch_progress.current
         return trainer.global_step, epochs.processed, trainer.should_stop
-
-    def _weights(self) -> dict[str, torch.Tensor]:
-        module = self._trainer.lightning_module
-        weights = {}
-        for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
-            values = values_of(tensor)
-            if has_mean(values):
-                weights[name] = values.detach()
-        return weights
 
     # -- saving ----------------------------------------------------------------------------------
 
@@ -845,16 +701,19 @@ class MPITrainStrategy(DDPStrategy):
         """Return our part of a checkpoint: what a resume needs beyond Lightning's. Collective."""
         trainer = self._trainer
         generators = self._gather_generators()
+        settings = self._fit_settings  # None before the setup of a `fit`
         accumulation = trainer.accumulate_grad_batches
+        first_accumulation = settings.accumulation if settings else 1
+        limits = settings.limits if settings else {}
         return {
             "method": method_state,
             **describe_epoch(trainer),
             "generators": generators,
-            "accumulation": accumulation if accumulation != self._accumulation else None,
-            "experiment": None if self._settings is None else self._settings.record,
+            "accumulation": accumulation if accumulation != first_accumulation else None,
+            "experiment": settings.experiment.record if settings else None,
             "settings": restart.hyperparameters(trainer).record(),
             "max_steps": trainer.max_steps,
-            "stopped_by": restart.limits_of_stop(trainer, self._limits, self._stop_is_final),
+            "stopped_by": restart.limits_of_stop(trainer, limits, self._stop_is_final),
             "trained": self._trained,
         }
 
@@ -879,9 +738,9 @@ class MPITrainStrategy(DDPStrategy):
         if self._checks_saves:
             has_warned = loading.warn_if_unreadable(root, self.checkpoint_io)
             self._checks_saves = not has_warned
-        if self._monitor is not None:
+        if self._ending is not None:
             step = self._trainer.global_step
-            self._monitor.saved(step, time.monotonic() - self._save_began)
+            self._ending.saved(step, time.monotonic() - self._save_began)
             remedy = "pass resume=True to MPITrainStrategy"
             resumes.note_save(root, step, remedy)
 
@@ -927,7 +786,7 @@ class _BeforeCallbacks(Callback):
     """Runs before the other callbacks and the module. A strategy's own hooks run after them."""
 
     def on_train_start(self, trainer: Any, *_: Any) -> None:
-        trainer.strategy._apply_edits()
+        trainer.strategy._before_train_start()
 
     def on_validation_start(self, trainer: Any, *_: Any) -> None:
         trainer.strategy._classify_next_stop(final=True)
