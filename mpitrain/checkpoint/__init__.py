@@ -1,8 +1,8 @@
 """Checkpoints: everything needed to continue, on another number of ranks too, in one HDF5 file.
 
-Read `format.layout` first: the format in prose. `checkpoints` is what a user holds; `save` and
-`load` do the work; `cli.inspect` is behind `mpitrain ckpt`. Importing this package costs nothing:
-h5py is loaded where a file is made or listed.
+Read `format.layout` first: the format in prose. `checkpoints` is what a user holds, and lists the
+phases of a save and a load. Importing this package costs nothing: h5py is loaded where a file is
+made or listed.
 """
 
 __all__ = ["Checkpoints"]

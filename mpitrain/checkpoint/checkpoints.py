@@ -1,43 +1,51 @@
-"""Checkpoints: the object a training program holds. The work is in `save`, `load` and `prune`."""
+"""`Checkpoints`, which a training program holds. Its methods list the phases of a save and a load.
 
-import contextlib
+    contents/parts.py   the arguments of a call, as one record
+    save.py             reads them, compares the ranks, and writes the file
+    find.py, load.py    choose and verify a checkpoint, and load it
+    lineage.py          on rank 0, which checkpoints in the directory continue this run
+
+`utils/checkpointable.py` declares what is asked of the objects.
+"""
+
+from __future__ import annotations
+
 import importlib.util
 import os
 import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
+from typing import Any, Literal, TypeAlias
+
+from torch.nn import Module
 
 from mpitrain import trace
-from mpitrain.checkpoint import inexact, ranks
-from mpitrain.checkpoint.agree import on_all, on_root
-from mpitrain.checkpoint.contents import arguments, divided, dtensors, methods, streams, trained
+from mpitrain.checkpoint import inexact, load, ranks, save
+from mpitrain.checkpoint.agree import on_root
+from mpitrain.checkpoint.contents import differing, divided, dtensors, streams
 from mpitrain.checkpoint.contents.hyperparameters import Hyperparameters
+from mpitrain.checkpoint.contents.parts import Parts
 from mpitrain.checkpoint.contents.save_check import find_refusals, watch_optimizers
+from mpitrain.checkpoint.contents.state import RankState
 from mpitrain.checkpoint.contents.training_state import TrainingState
+from mpitrain.checkpoint.find import Finder, Found
 from mpitrain.checkpoint.format.layout import file_name
-from mpitrain.checkpoint.load import (
-    is_resume,
-    load_parts,
-    newest_sound,
-    open_verified,
-    with_methods,
-)
+from mpitrain.checkpoint.lineage import Lineage
 from mpitrain.checkpoint.lone_resume import LoneResume
-from mpitrain.checkpoint.reading.opening import Lister
-from mpitrain.checkpoint.save import MODES, begin, sources
-from mpitrain.checkpoint.save import save as save_now
+from mpitrain.checkpoint.reading.opening import Index, Lister
 from mpitrain.checkpoint.snapshots.snapshots import Snapshots, is_failure
-from mpitrain.checkpoint.storage import fence
+from mpitrain.checkpoint.storage import access
 from mpitrain.checkpoint.storage.claims import Claims
 from mpitrain.checkpoint.storage.directory import LOG, Directory
 from mpitrain.checkpoint.storage.prune import Pruner
 from mpitrain.checkpoint.storage.removal import Removal
 from mpitrain.checkpoint.storage.retention import OF_DIRECTORY
-from mpitrain.checkpoint.writing import collective, exchange
+from mpitrain.checkpoint.writing import collective
 from mpitrain.checkpoint.writing.background import Background
-from mpitrain.checkpoint.writing.gather import Gather
-from mpitrain.comm.alone import Alone
-from mpitrain.comm.process_group import comm_of
-from mpitrain.config import check_choice, environment
+from mpitrain.checkpoint.writing.job import Job
+from mpitrain.config import check_choice
 from mpitrain.errors import (
     Broken,
     Disagreement,
@@ -49,13 +57,16 @@ from mpitrain.errors import (
     UsageError,
 )
 from mpitrain.runtime import handled, launch, steps
-from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.utils import filesystem
-from mpitrain.utils.checkpointable import checkpointable
+from mpitrain.utils.checkpointable import HasStateDict, checkpointable
 from mpitrain.utils.dtensors import reshard
+from mpitrain.utils.protocols import Group
 from mpitrain.utils.refusals import refuse
 
-SLOW = 0.1  # seconds of waiting for an earlier save that are logged
+LOGGED_WAIT = 0.1  # seconds of waiting for an earlier save
+
+Schedulers: TypeAlias = HasStateDict | Sequence[HasStateDict] | Literal[False] | None
+Scaler: TypeAlias = HasStateDict | Literal[False] | None
 
 
 class Checkpoints:
@@ -89,7 +100,6 @@ class Checkpoints:
             `LeanDiLoCo` always does.
 
     Attributes:
-        skipped (list): `(name, reason)` of each unsound checkpoint that the last `load` skipped.
         waited (float): Seconds spent waiting for earlier saves; if it grows, save less often.
 
     Raises:
@@ -192,58 +202,82 @@ class Checkpoints:
         unless the optimizer already holds a DTensor there.
     """
 
-    def __init__(self, directory, keep=OF_DIRECTORY, mode="shared", comm=None, keep_every=None,
-                 coherent=None, local=None, keep_divided=False):
-        self._keep_divided = _checked_flag("keep_divided", keep_divided)
-        if coherent is not None and type(coherent) is not bool:
-            raise UsageError(f"coherent={coherent!r}: give True, False, or None to decide by the "
-                             "type of the file system")
-        for option, value in (("keep", 1 if keep == OF_DIRECTORY else keep),
-                              ("keep_every", keep_every)):
-            if value is not None and (type(value) is not int or value < 1):
-                raise UsageError(f"{option}={value!r}: give an integer, at least 1, or None")
-        if importlib.util.find_spec("h5py") is None:
-            raise UsageError("checkpoints are HDF5 files, and h5py is not installed: pip install "
-                             "h5py")
-        self.mode = check_choice("mode", mode, MODES)
-        self._comm = ranks.find(comm, together=local is not None)
-        self._may_join = comm is None and local is None and isinstance(self._comm, Alone)
-        self._may_be_alone = False  # it has joined torchrun's ranks for a method that is not passed
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        keep: int | str | None = OF_DIRECTORY,
+        mode: str = "shared",
+        comm: Any = None,
+        keep_every: int | None = None,
+        coherent: bool | None = None,
+        local: str | os.PathLike[str] | None = None,
+        keep_divided: bool = False,
+    ) -> None:
+        _check_options(keep, keep_every, coherent, keep_divided)
+        self.mode = check_choice("mode", mode, save.MODES)
+        self.waited = 0.0
+        self._retention = keep, keep_every
+        self._coherent = coherent
+        self._keep_divided = keep_divided
+        self._streams: dict[str, streams.RandomStream] = {}
+        self._dropped: frozenset[str] = frozenset()  # see `Parts`
+        self._step = 0  # of the last load, save or snapshot
+        self._has_written = False  # since the last load; step 0 does not count
+        self._warned_of_differing = False
+        self._warned_of_blocking = False
+
+        self._ranks = ranks.CheckpointRanks(comm, together=local is not None)
         if mode == "collective":
             collective.refuse(self._comm)
         self._directory = Directory(directory)
         self._is_created = self._comm.rank == 0 and not os.path.exists(self._directory.path)
-        self._keep = keep, keep_every
-        self._removal = Removal()
         self._claims = Claims(self._directory)
         if self._comm.rank == 0:
             self._claims.begin()
-        self._pruner = Pruner(self._directory, *self._keep, remove=self._removal,
-                              defer=self._removal.run, claims=self._claims)
+        self._removal = Removal()
+        self._pruner = Pruner(
+            self._directory, keep, keep_every, self._removal, self._removal.run, self._claims
+        )
+        self._finder = Finder(self._directory, Lister())
+        self._lineage = Lineage(self._directory, self._claims, self._pruner, self._finder)
         self._background = Background(self._comm.timeout)
-        self._streams = {}  # name -> of generators that belong to the program
-        self._lister = Lister()
-        self.skipped = []
-        self.waited = 0.0
-        self._gone_back_to = None  # the step that a resume has named, until the next save
-        self._dropped = set()  # the parts that the program has set to False
-        self._step = 0        # of the last load, save or snapshot
-        self._has_written = False  # since the last load; step 0 does not count
-        self._differing = []  # tensors that differ between ranks, of which a warning has told
-        self._warned_of_blocking = False
-        self._coherent = coherent
+        self._single_writer = False
         self._choose_writers()
-        self._snapshots = None if local is None or launch.is_measuring() else Snapshots(
-            self._comm, self._directory, self._pruner, local, self._finish,
-            self._background.abandon, self._claims.protected)
-        there = self._directory.checkpoints() if self._comm.rank == 0 else ()
-        if there and not (self._snapshots and self._snapshots.exist()):
-            self._lister.start(self._directory.file(there[0][1]))  # it may be asked for
+        self._snapshots = self._open_snapshots(local)
+        if self._comm.rank == 0 and not (self._snapshots and self._snapshots.exist()):
+            self._finder.open_newest_ahead()
+
+    @property
+    def skipped(self) -> list[tuple[str, str]]:
+        """The `(name, reason)` of each unsound checkpoint that the last `load` skipped."""
+        return self._finder.skipped
+
+    def add_stream(self, name: str, generator: Any) -> None:
+        """Include a random generator in later saves and loads. Local.
+
+        Args:
+            name: A unique name. The state is stored as /rng/NAME.
+            generator: A `torch.Generator`, `numpy.random.Generator` or `random.Random`, of the same
+                type on all ranks. A rank that is new after a resume is seeded from another's state.
+        """
+        self._streams[name] = streams.stream(name, generator, self._streams)
+
+    # -- saving ----------------------------------------------------------------------------------
 
     @trace.spanned("checkpoint")
     @handled.noting
-    def save(self, step, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
-             extra=None, blocking=True, state=None):
+    def save(
+        self,
+        step: int,
+        model: Module | None = None,
+        optimizer: Any = None,
+        scheduler: Schedulers = None,
+        scaler: Scaler = None,
+        data: HasStateDict | None = None,
+        extra: dict[Any, Any] | None = None,
+        blocking: bool = True,
+        state: Mapping[str, Any] | None = None,
+    ) -> str:
         """Save the training state and all ranks' random generators, and return the file's path.
 
         Each rank writes a share of the parameters and optimizer state. Rank 0 reads the first
@@ -278,100 +312,123 @@ class Checkpoints:
         _check_step(step)
         steps.note_step(step)
         if not blocking and self.mode == "collective":
-            raise UsageError("blocking=False cannot be used with mode='collective', because the "
-                             "background writer processes have no MPI; use mode='shared'")
-        parts = self._parts_to_save(model, optimizer, scheduler, scaler, data, extra, state)
+            raise UsageError(
+                "blocking=False cannot be used with mode='collective', because the background "
+                "writer processes have no MPI; use mode='shared'"
+            )
+        parts = self._begin_call(Parts.of(model, optimizer, scheduler, scaler, data, extra, state))
+        parts = parts.with_methods_to_save(self._comm.size)
         if not launch.is_measuring():
             with self._refusing_inexact(step), self._keeping_sound_snapshot():
                 self._save(step, parts, blocking)
-            checkpointable(parts["data"]).check_saved(self._finish)
+            checkpointable(parts.data).check_saved(self._wait_for_background)
         return self._directory.file(file_name(step))
 
-    def _save(self, step, parts, blocking):
-        begun = time.monotonic()
-        self._finish()
+    def _save(self, step: int, parts: Parts, blocking: bool) -> None:
+        started = time.monotonic()
+        self._wait_for_background()
         if self._directory.read_only:
             self._choose_writers(required=True)
-        labels = arguments.labels_of(parts)
-        on_root(self._comm, lambda: self._begin_save(step, parts, labels), SaveFailed)
-        if self._comm.rank == 0:
-            resumes.note_checkpoints_save(self._directory.path, step, is_resume(parts))
-        if not blocking and self._can_hand_over(parts["model"]):
-            self._hand_over(step, parts, labels)
+        on_root(self._comm, lambda: self._lineage.begin_save(step, parts), SaveFailed)
+        in_background = not blocking and self._can_hand_over(parts.model)
+
+        state = self._agree_on_state(step, parts)
+        job = self._plan_file(step, state, in_background)
+        if in_background:
+            self._hand_over(job, state, parts)
+            self._continue_at(step)
+        else:
+            self._write_file(job, state)
+            self._continue_at(step)
+            self._record_and_prune(job, parts, seconds=time.monotonic() - started)
+        self._restore_pieces(parts)
+
+    def _agree_on_state(self, step: int, parts: Parts) -> RankState:
+        state = save.agree_on_state(self._comm, step, parts)
+        if state.differing and self._comm.rank == 0 and not self._warned_of_differing:
+            self._warned_of_differing = differing.report(
+                state.differing, parts.model, parts.optimizer, self._comm.size
+            )
+        return state
+
+    def _plan_file(self, step: int, state: RankState, in_background: bool) -> Job:
+        background = self._background if in_background else None
+        return save.plan_file(
+            self._comm, self._directory, step, state, self.mode, self._single_writer, background
+        )
+
+    def _write_file(self, job: Job, state: RankState) -> None:
+        def read_back_and_claim(path: str) -> None:
+            self._pruner.before_commit(path, job.name)
+
+        save.write_file(self._comm, job, state, before_rename=read_back_and_claim)
+
+    def _hand_over(self, job: Job, state: RankState, parts: Parts) -> None:
+        pruning = {
+            "keep": self._retention,
+            "standing": self._claims.standing,
+            "parts": parts.labels,
+        }
+        save.hand_over(self._comm, job, state, self._background, pruning)
+
+    def _continue_at(self, step: int) -> None:
+        """Abandon later checkpoints and snapshots, once `step` is written. Collective."""
+        if step == 0:  # a program may save its initial state at every start, before it loads
             return
-        name = save_now(self._comm, self._directory, self.mode, step, parts, self._single_writer,
-                        lambda path: self._pruner.before_commit(path, file_name(step)))
-        self._continue_at(step)
-        self._comm.note_step(step, saved=True)
+        later = on_root(self._comm, lambda: self._lineage.find_later(step), SaveFailed)
+        if later:
+            self._wait_for_background()  # the save may still fail
+            if self._comm.rank == 0:
+                self._lineage.abandon_later(step)
+        if self._snapshots and (later or step < self._step):
+            self._snapshots.set_back(step)
+        self._step, self._has_written = step, True
+
+    def _record_and_prune(self, job: Job, parts: Parts, seconds: float) -> None:
+        self._comm.note_step(job.step, saved=True)
         if self._comm.rank == 0:
             with self._comm.announce("removing old checkpoints"):
-                self._pruner.after_commit(name, step, self._comm.size, time.monotonic() - begun,
-                                          labels)
+                self._pruner.after_commit(job.name, job.step, job.size, seconds, parts.labels)
         if self._snapshots:
-            self._snapshots.saved(step)
-        self._gather_pieces(parts)
+            self._snapshots.saved(job.step)
 
-    def _parts(self, *values):
-        parts, dropped = arguments.to_parts(*values)
-        self._dropped |= dropped
-        return parts
+    def _can_hand_over(self, model: Module | None) -> bool:
+        """Return False, with a warning, if rank 0 would have to copy all of a sharded state."""
+        if not (self._single_writer and self._comm.size > 1 and dtensors.is_sharded(model)):
+            return True
+        if self._comm.rank == 0 and not self._warned_of_blocking:
+            self._warned_of_blocking = True
+            LOG.warning(
+                "save(blocking=False) blocks: rank 0 alone writes to %s, and would have to copy "
+                "the shards of all ranks; use mode='sharded'",
+                self._directory.path,
+            )
+        return False
 
-    def _parts_to_save(self, *values):
-        parts = self._parts(*values)
-        self._prepare(parts)
-        return {**parts, "state": methods.for_save(parts, self._comm.size),
-                "streams": self._streams, "differing": self._differing}
-
-    def _begin_save(self, step, parts, labels=None):
-        """Do rank 0's part before a save, or without `labels` before a first snapshot."""
-        self._claims.note_save(step, is_resume(parts))
-        if labels is None:
-            self._claims.check(file_name(step))
-        else:
-            self._check_replaceable(file_name(step), labels)
-        if self._gone_back_to is not None and not fence.is_superseded():
-            self._directory.go_back(self._gone_back_to, self._look_beyond(self._gone_back_to))
-            self._gone_back_to = None
-
-    def _check_replaceable(self, name, labels):
-        """Raise SaveFailed if this run has a checkpoint `name` with parts that are not `labels`."""
-        if not os.path.exists(self._directory.file(name)):
-            return
-        self._directory.history.refresh()
-        if not self._claims.owns(name) or name in self._directory.abandoned():
-            return
-        lost = arguments.find_lost(self._pruner.parts_of(name), labels, self._dropped)
-        if lost and name not in dict(self.skipped):
-            raise SaveFailed(f"{self._directory.file(name)} also holds {', '.join(lost)}, which "
-                             "this save would lose: pass the same parts, or save in another "
-                             "directory")
-
-    @contextlib.contextmanager
-    def _keeping_sound_snapshot(self):
-        """At a divergence, save the newest snapshot: no restart follows that could load it."""
-        try:
-            yield
-        except Diverged:
-            if self._snapshots:
-                self._snapshots.save_newest()
-            raise
-
-    @contextlib.contextmanager
-    def _refusing_inexact(self, step):
+    @contextmanager
+    def _refusing_inexact(self, step: int) -> Iterator[None]:
+        """Raise after the block if what it has saved is known not to resume exactly."""
         with inexact.collecting() as faults:
             yield
         if faults:
-            self._finish()
+            self._wait_for_background()
             refuse(inexact.CASE, f"step {step} is saved, but {faults[0]}")
 
-    def _gather_pieces(self, parts):
-        if not self._keep_divided:
-            divided.gather_pieces(parts, self._comm.size)
+    # -- snapshots -------------------------------------------------------------------------------
 
     @trace.spanned("checkpoint")
     @handled.noting
-    def snapshot(self, step, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
-                 extra=None, state=None):
+    def snapshot(
+        self,
+        step: int,
+        model: Module | None = None,
+        optimizer: Any = None,
+        scheduler: Schedulers = None,
+        scaler: Scaler = None,
+        data: HasStateDict | None = None,
+        extra: dict[Any, Any] | None = None,
+        state: Mapping[str, Any] | None = None,
+    ) -> str | None:
         """Write the training state to `local` on every node, for a restart within this job.
 
         `step`, `model`, `optimizer`, `scheduler`, `scaler`, `data`, `extra` and `state` are as in
@@ -401,50 +458,86 @@ class Checkpoints:
         if launch.is_measuring():
             return None
         if self._snapshots is None:
-            raise UsageError("snapshot() needs a directory on each node: give Checkpoints "
-                             "local='/dev/shm', or call save()")
+            raise UsageError(
+                "snapshot() needs a directory on each node: give Checkpoints local='/dev/shm', or "
+                "call save()"
+            )
         _check_step(step)
         steps.note_step(step)
-        parts = self._parts_to_save(model, optimizer, scheduler, scaler, data, extra, state)
+        parts = self._begin_call(Parts.of(model, optimizer, scheduler, scaler, data, extra, state))
+        parts = parts.with_methods_to_save(self._comm.size)
         with self._refusing_inexact(step), self._keeping_sound_snapshot():
-            return self._snapshot(step, parts)
+            return self._snapshot(self._snapshots, step, parts)
 
-    def _snapshot(self, step, parts):
-        is_first = bool(step) and not self._has_written
-        if is_first:  # later ones spare the file system
-            on_root(self._comm, lambda: self._begin_save(step, parts), SaveFailed)
+    def _snapshot(self, snapshots: Snapshots, step: int, parts: Parts) -> str | None:
+        is_first = step > 0 and not self._has_written
+        if is_first:  # later ones spare the shared file system
+            on_root(self._comm, lambda: self._lineage.begin_snapshots(step, parts), SaveFailed)
         try:
-            path = self._snapshots.take(step, parts)
+            path = snapshots.take(step, partial(self._agree_on_state, step, parts))
+            has_diverged = False
         except Diverged:
-            path = False
-        if path is False:  # this keeps the state for debugging, and raises with the whole message
+            path, has_diverged = None, True
+        if has_diverged:  # a save keeps the state for debugging, and raises with the whole message
             self._save(step, parts, blocking=True)
             return None
-        self._gather_pieces(parts)
-        if self._snapshots.newest_step == step:  # it was not dropped
-            if step < self._step:
-                self._finish()
-            clear_others = partial(self._claims.clear_others, file_name(step))
-            if is_first and on_root(self._comm, clear_others, SaveFailed):
-                self._snapshots.set_back(step)
-            if step < self._step or is_first:
-                self._continue_at(step)
-            self._step = step or self._step
+        self._restore_pieces(parts)
+        if snapshots.newest_step == step:  # it was not dropped
+            self._continue_from_snapshot(snapshots, step, is_first)
         self._comm.note_step(step, saved=True)  # for the status page only
         return path
 
-    def add_stream(self, name, generator):
-        """Include a random generator in later saves and loads. Local.
+    def _continue_from_snapshot(self, snapshots: Snapshots, step: int, is_first: bool) -> None:
+        has_gone_back = step < self._step
+        if has_gone_back:
+            self._wait_for_background()
+        if is_first:
+            move_other_runs_aside = partial(self._claims.clear_others, file_name(step))
+            if on_root(self._comm, move_other_runs_aside, SaveFailed):
+                snapshots.set_back(step)
+        if has_gone_back or is_first:
+            self._continue_at(step)
+        self._step = step or self._step
 
-        Args:
-            name: A unique name. The state is stored as /rng/NAME.
-            generator: A `torch.Generator`, `numpy.random.Generator` or `random.Random`, of the same
-                type on all ranks. A rank that is new after a resume is seeded from another's state.
-        """
-        self._streams[name] = streams.stream(name, generator, self._streams)
+    def _open_snapshots(self, local: str | os.PathLike[str] | None) -> Snapshots | None:
+        if local is None or launch.is_measuring():
+            return None
+        return Snapshots(
+            self._comm,
+            self._directory,
+            self._pruner,
+            local,
+            finish=self._wait_for_background,
+            wait=self._background.abandon,
+            foreign=self._claims.protected,
+        )
 
-    def load(self, model=None, optimizer=None, scheduler=None, scaler=None, data=None,
-             extra=None, verify=True, state=None, keep_settings=None, step=None, required=False):
+    @contextmanager
+    def _keeping_sound_snapshot(self) -> Iterator[None]:
+        """At a divergence, save the newest snapshot: no restart follows that could load it."""
+        try:
+            yield
+        except Diverged:
+            if self._snapshots:
+                self._snapshots.save_newest()
+            raise
+
+    # -- loading ---------------------------------------------------------------------------------
+
+    def load(
+        self,
+        model: Module | None = None,
+        optimizer: Any = None,
+        scheduler: Schedulers = None,
+        scaler: Scaler = None,
+        data: HasStateDict | None = None,
+        extra: dict[Any, Any] | None = None,
+        verify: bool = True,
+        state: Mapping[str, Any] | None = None,
+        keep_settings: bool | None = None,
+        step: int | None = None,
+        required: bool = False,
+    ) -> int:
         """Load the newest sound checkpoint in place, and return its step, or 0 if there is none.
 
         `model`, `optimizer`, `scheduler`, `scaler`, `data` and `state` are as in `save`, and the
@@ -470,57 +563,91 @@ class Checkpoints:
             Unreadable: If a resource limit, a permission or an I/O error prevents reading. No older
                 checkpoint is tried then, because the newest may be intact.
         """
-        if keep_settings is not None and type(keep_settings) is not bool:
-            raise UsageError(f"keep_settings={keep_settings!r}: give True, False or None")
-        _checked_flag("required", required)
-        if step is not None:
-            _check_step(step)
-        parts = self._parts(model, optimizer, scheduler, scaler, data, extra, state)
-        self._prepare(parts)
+        _check_load_options(keep_settings, step, required)
+        parts = self._begin_call(Parts.of(model, optimizer, scheduler, scaler, data, extra, state))
         with self._keeping_sound_snapshot():
-            self._finish()
-        return self._load(parts, verify, keep_settings, step, required)
+            self._wait_for_background()
+        return self._load(parts, step, verify, keep_settings, required)
 
-    def _load(self, parts, verify, keep_settings, step, required):
-        optimizer, scheduler, data = parts["optimizer"], parts["scheduler"], parts["data"]
-        self.skipped = []
-        training = TrainingState(parts, self._streams)
-        checkpointable(data).follow_training(training, scheduler)
-        is_lone = self._may_join and is_resume(parts)
-        lone = LoneResume(self._directory, self._streams) if is_lone else None
-        index, details = self._find(parts, verify, step)
-        if index is None and required:
-            self._refuse_empty()
-        if index is not None and is_resume(parts):
-            parts["state"] = with_methods(self._comm, index, parts)
-        self._step, self._has_written = index.step if index else 0, False
-        if optimizer is not None or steps.current() is None:
-            steps.note_loaded(index.step if index else 0)
-        with lone.loading(index, parts) if lone and index else contextlib.nullcontext():
-            self._apply(index, parts, keep_settings)
-        watch_optimizers(parts)
-        if is_resume(parts):
-            self._gone_back_to = step if index and index.step == step else None
-        if self._comm.rank == 0:
-            is_whole = is_resume(parts) or not index or "/documents/optimizer" not in index.datasets
-            self._claims.end_load(index and index.step, is_resume(parts), is_whole, step)
-        if index is None:
-            for refusal in find_refusals(parts):
-                if self._comm.rank == 0:
-                    LOG.warning("save() will refuse these objects: %s", refusal)
-            if self._comm.rank == 0:
-                resumes.note_load(self._directory.path, 0, is_resume=is_resume(parts))
+    def _load(
+        self,
+        parts: Parts,
+        step: int | None,
+        verify: bool,
+        keep_settings: bool | None,
+        required: bool,
+    ) -> int:
+        training = TrainingState(parts)
+        checkpointable(parts.data).follow_training(training, parts.scheduler)
+        lone_resume = LoneResume(self._directory, parts, self._ranks.works_alone)
+
+        found = self._find(parts, step, verify)
+        if found is None:
+            self._begin_new_run(parts, step, required)
             return 0
-        if data is not None:
-            training.loaded()
-        if optimizer is not None:
-            self._comm.note_step(index.step, saved=True)
+
+        if parts.is_resumable:
+            parts = load.with_saved_methods(self._comm, found.index, parts)
+        self._set_step(found.index.step, parts)
+        with lone_resume.loading(found.index, parts):
+            self._load_and_keep_settings(found.index, parts, keep_settings)
+        training.loaded()
+        watch_optimizers(parts)
+        self._record_load(found, parts, step)
+        return found.index.step
+
+    def _find(self, parts: Parts, named_step: int | None, verify: bool) -> Found | None:
+        choose_step = partial(self._claims.begin_load, named_step, parts.is_resumable)
+        step, passed_over = on_root(self._comm, choose_step, Unreadable)
+        return self._finder.find(self._comm, parts, verify, self._snapshots, step, passed_over)
+
+    def _begin_new_run(self, parts: Parts, named_step: int | None, required: bool) -> None:
+        if required:
+            self._refuse_empty_directory()
+        self._set_step(0, parts)
+        with self._comm.announce("a checkpoint"):
+            Hyperparameters(parts.optimizer, [parts.scheduler], parts.state).remember()
+        watch_optimizers(parts)
+        refusals = list(find_refusals(parts))  # on all ranks, because it calls their objects
         if self._comm.rank == 0:
-            self._note_load(index, details, parts, verify, is_newest=step is None)
-        return index.step
+            for refusal in refusals:
+                LOG.warning("save() will refuse these objects: %s", refusal)
+            self._lineage.note_new_run(parts, named_step)
+
+    def _refuse_empty_directory(self) -> None:
+        if self._is_created:  # leave no directory behind for a mistyped name
+            with suppress(OSError):
+                os.rmdir(self._directory.path)
+        self._directory.read_only = True  # a save creates it again
+        raise UsageError(
+            f"there is no checkpoint in {self._directory.path}, and required=True: give the "
+            "directory that holds the files step-*.h5"
+        )
+
+    def _set_step(self, step: int, parts: Parts) -> None:
+        self._step, self._has_written = step, False
+        if parts.optimizer is not None or steps.current() is None:
+            steps.note_loaded(step)
+
+    def _load_and_keep_settings(self, index: Index, parts: Parts, keep: bool | None) -> None:
+        """Load the file, and then put back the settings that the program has edited."""
+        with self._comm.announce("a checkpoint"):
+            settings = Hyperparameters(parts.optimizer, [parts.scheduler], parts.state)
+        saved_settings = load.load_parts(self._comm, index, parts)
+        self._restore_pieces(parts)
+        with self._comm.announce("a checkpoint"):
+            settings.resolve(saved_settings, keep, warns=self._comm.rank == 0)
+
+    def _record_load(self, found: Found, parts: Parts, named_step: int | None) -> None:
+        if parts.optimizer is not None:
+            self._comm.note_step(found.index.step, saved=True)
+        if self._comm.rank == 0:
+            self._lineage.note_load(found, parts, named_step, self._comm.size)
+
+    # -- closing ---------------------------------------------------------------------------------
 
     @handled.noting
-    def close(self):
+    def close(self) -> None:
         """Wait for a background save, and remove the snapshots.
 
         A snapshot that is newer than every checkpoint is first saved as one. During an exception or
@@ -540,102 +667,52 @@ class Checkpoints:
         try:
             if self._snapshots:
                 self._snapshots.close()
-            self._finish()
+            self._wait_for_background()
         finally:
             self._background.close()
             self._claims.release()
 
-    def __enter__(self):
+    def __enter__(self) -> Checkpoints:
         return self
 
-    def __exit__(self, _kind=None, error=None, _traceback=None):
+    def __exit__(
+        self, _kind: object = None, error: BaseException | None = None, _traceback: object = None
+    ) -> None:
         if not is_failure(error):
             self.close()
             return
         if self._snapshots:
             self._snapshots.leave()
         # If the error is this rank's only, the others do not come. That must not hide the error.
-        with contextlib.suppress(Disagreement, Timeout, PeerFailed, Broken):
+        with suppress(Disagreement, Timeout, PeerFailed, Broken):
             self.close()
 
-    def _find(self, parts, verify, step):
-        """Return the Index to load or None, and on rank 0 the details for the history."""
-        comm, directory, snapshots = self._comm, self._directory, self._snapshots
-        step, passed_over = on_root(
-            comm, lambda: self._claims.begin_load(step, is_resume(parts)), Unreadable)
-        if snapshots:
-            snapshots.begin_load(step)
+    # -- in every call ---------------------------------------------------------------------------
 
-        def newer(than):
-            return snapshots.load_newer(than, parts) if snapshots else None
+    @property
+    def _comm(self) -> Group:
+        return self._ranks.comm
 
-        if step is None:
-            untrained = () if parts["model"] is None else trained.find_untrained(parts["model"])
-            index = newest_sound(comm, directory, self.skipped, verify, self._lister, newer,
-                                 passed_over, untrained)
-        elif not (index := newer(-1)):
-            on_root(comm, lambda: directory.require(step), Unreadable)
-            filesystem.LookupCache(directory.path).refresh()
-            index, _ = open_verified(comm, directory, step, verify, self._lister)
-        return index, snapshots.end_load(index, self.skipped) if snapshots else {}
-
-    def _refuse_empty(self):
-        """Raise UsageError, and leave no directory behind for a mistyped name."""
-        if self._is_created:
-            with contextlib.suppress(OSError):
-                os.rmdir(self._directory.path)
-        self._directory.read_only = True  # a save creates it again
-        raise UsageError(f"there is no checkpoint in {self._directory.path}, and required=True: "
-                         "give the directory that holds the files step-*.h5")
-
-    def _apply(self, index, parts, keep_settings):
-        """Load the checkpoint, if there is one, and compare its settings with the program's."""
-        with self._comm.announce("a checkpoint"):
-            settings = Hyperparameters(parts["optimizer"], [parts["scheduler"]], parts["state"])
-        records = None
-        if index is not None:
-            records = load_parts(self._comm, index, parts, self._streams, self._dropped)
-            self._gather_pieces(parts)
-        with self._comm.announce("a checkpoint"):
-            settings.resolve(records, keep_settings, warns=self._comm.rank == 0)
-
-    def _note_load(self, index, details, parts, verified, is_newest):
-        """Record a load. For a requeued job, which has no snapshots, only checkpoints count."""
-        run_dir = environment().run_dir
-        if details.get("source") == "snapshot":
-            if run_dir:
-                outcome.note_snapshot(run_dir, index.step)
-            resumes.note_snapshot(self._directory.path)
-        else:
-            resumes.note_load(self._directory.path, index.step, is_newest=is_newest,
-                              is_resume=is_resume(parts))
-            if parts["optimizer"] is not None and run_dir:
-                outcome.correct_start(run_dir, index.step)
-            if verified and is_newest:  # a named one may hold NaN
-                self._pruner.trust(index.name, verified=True)
-        self._directory.record("loaded", index.name, ranks=self._comm.size, **details)
-
-    def _prepare(self, parts):
-        """Reshard the model, and join the other ranks of torch if the arguments need them."""
-        reshard(parts["model"])
+    def _begin_call(self, parts: Parts) -> Parts:
+        """Reshard the model, and join torch's other ranks if needed; return the whole record."""
+        self._dropped |= parts.dropped
+        reshard(parts.model)
         self._claims.rank = ranks.own_rank()
-        if self._may_join and ranks.torch_size() > 1 and ranks.need_all(parts):
-            self._finish()
-            self._may_be_alone = not ranks.need_all(parts, omitted_methods=False)
-            if self._may_be_alone:
-                ranks.await_others(self._directory.path)
-            self._comm, self._may_join = comm_of(), False
+        if self._ranks.must_join(parts):
+            self._wait_for_background()
+            self._ranks.join(parts, self._directory.path)
             self._choose_writers()
-        elif self._may_be_alone and not self._has_written:
-            ranks.await_others(self._directory.path)
+        elif not self._has_written:
+            self._ranks.check_all_call(self._directory.path)
+        return replace(parts, streams=self._streams, dropped=self._dropped)
 
-    def _choose_writers(self, required=False):
+    def _choose_writers(self, required: bool = False) -> None:
         """Check the directory on all ranks, and decide whether rank 0 writes alone."""
         if launch.is_measuring():
             self._directory.read_only = True
             return
         try:
-            mount_types, coherent = self._claim(), self._coherent
+            file_systems = access.probe(self._comm, self._directory)
         except SaveFailed as error:
             if required:
                 raise
@@ -645,112 +722,71 @@ class Checkpoints:
             self._directory.read_only = True
             return
         self._directory.read_only = False
+        coherent = self._coherent
         if coherent is None:
-            coherent = filesystem.is_coherent(mount_types, self._comm.node_count)
+            coherent = filesystem.is_coherent(file_systems, self._comm.node_count)
         self._single_writer = not coherent and self.mode != "sharded"
 
-    def _continue_at(self, step):
-        """Abandon later checkpoints and snapshots, once `step` is written. Collective."""
-        if not step:  # a program may save its initial state at every start, before it loads
-            return
-        if beyond := on_root(self._comm, lambda: self._look_beyond(step), SaveFailed):
-            self._finish()  # a background save may still fail
-        if beyond and self._comm.rank == 0 and not fence.is_superseded():
-            self._directory.go_back(step, self._look_beyond(step))  # some may have moved aside
-        if self._snapshots and (beyond or step < self._step):
-            self._snapshots.set_back(step)
-        self._step, self._has_written = step, True
-
-    def _look_beyond(self, step):
-        """Return the checkpoints above `step` that a load would prefer, the highest first."""
-        beyond = [name for other, name in self._directory.checkpoints() if other > step]
-        if not beyond:
-            return []
-        ignored = {*self._directory.abandoned(), *dict(self.skipped), *self._claims.protected()}
-        return [name for name in beyond if name not in ignored]
-
-    def _can_hand_over(self, model):
-        """Return False, with a warning, if rank 0 would have to copy all of a sharded state."""
-        if not (self._single_writer and self._comm.size > 1 and dtensors.is_sharded(model)):
-            return True
-        if self._comm.rank == 0 and not self._warned_of_blocking:
-            self._warned_of_blocking = True
-            LOG.warning("save(blocking=False) blocks: rank 0 alone writes to %s, and would have to "
-                        "copy the shards of all ranks; use mode='sharded'", self._directory.path)
-        return False
-
-    def _hand_over(self, step, parts, labels):
-        """Copy what is to be saved, and leave the rest to the writer processes."""
-        comm, background = self._comm, self._background
-        task, state = begin(comm, self._directory, self.mode, step, parts, background.start,
-                            self._single_writer)
-        gather = Gather(comm, task, state.sources)
-
-        def stage():
-            with gather.sources(sources(task, state)) as source_of:
-                background.snapshot(task, source_of)
-            exchange.create(task)
-
-        on_all(comm, stage, SaveFailed)
-        background.submit(task, {"keep": self._keep, "standing": self._claims.standing,
-                                 "parts": labels})
-        self._continue_at(step)
-        self._gather_pieces(parts)
-
-    def _finish(self):
-        """Wait for what is under way, if anything is; raise a save's error on all ranks."""
+    def _wait_for_background(self) -> None:
+        """Wait for the pruning and the save that are in flight; raise its error on all ranks."""
         with self._comm.announce("removing old checkpoints"):
             self._removal.wait()
-        task = self._background.job
-        if task is None:
+        job = self._background.job
+        if job is None:
             return
-        begun = time.monotonic()
+        started = time.monotonic()
         error = self._background.wait(self._comm)
-        seconds = time.monotonic() - begun
+        seconds = time.monotonic() - started
         self.waited += seconds
-        if seconds > SLOW:
-            LOG.info("waited %.1f s for the save of step %d", seconds, task.step)
+        if seconds > LOGGED_WAIT:
+            LOG.info("waited %.1f s for the save of step %d", seconds, job.step)
         if error:
             raise error
         if self._comm.rank == 0:
-            self._pruner.trust(task.name)
+            self._pruner.trust(job.name)
         if self._snapshots:
-            self._snapshots.saved(task.step)
+            self._snapshots.saved(job.step)
 
-    def _claim(self):
-        """Return each rank's file system type; raise on all ranks unless all can write."""
-        path = self._directory.path
-        token = on_root(self._comm, lambda: _usable(path, self._directory.prepare), UsageError)
-        try:
-            return on_all(self._comm, lambda: _usable(path, lambda: self._directory.probe(token),
-                                                      made=True), UsageError)
-        finally:
-            if self._comm.rank == 0:
-                os.unlink(self._directory.file(token))
+    def _restore_pieces(self, parts: Parts) -> None:
+        if not self._keep_divided:
+            objects = parts.optimizer, *(parts.state[key] for key in sorted(parts.state))
+            divided.restore_pieces(objects, self._comm.size)
 
 
-def _checked_flag(name, value):
+def _check_options(
+    keep: object, keep_every: object, coherent: object, keep_divided: object
+) -> None:
+    _check_flag("keep_divided", keep_divided)
+    if coherent is not None and type(coherent) is not bool:
+        raise UsageError(
+            f"coherent={coherent!r}: give True, False, or None to decide by the type of the file "
+            "system"
+        )
+    if keep != OF_DIRECTORY:
+        _check_count("keep", keep)
+    _check_count("keep_every", keep_every)
+    if importlib.util.find_spec("h5py") is None:
+        raise UsageError("checkpoints are HDF5 files, and h5py is not installed: pip install h5py")
+
+
+def _check_load_options(keep_settings: object, step: object, required: object) -> None:
+    if keep_settings is not None and type(keep_settings) is not bool:
+        raise UsageError(f"keep_settings={keep_settings!r}: give True, False or None")
+    _check_flag("required", required)
+    if step is not None:
+        _check_step(step)
+
+
+def _check_flag(name: str, value: object) -> None:
     if type(value) is not bool:
         raise UsageError(f"{name}={value!r}: give True or False")
-    return value
 
 
-def _check_step(step):
-    if type(step) is not int or not 0 <= step < 10 ** 18:
+def _check_count(name: str, value: object) -> None:
+    if value is not None and (type(value) is not int or value < 1):
+        raise UsageError(f"{name}={value!r}: give an integer, at least 1, or None")
+
+
+def _check_step(step: object) -> None:
+    if type(step) is not int or not 0 <= step < 10**18:
         raise UsageError(f"step={step!r}: give an integer, at least 0")
-
-
-def _usable(path, function, made=False):
-    """Run `function`; say which directory cannot be used if the file system refuses.
-
-    made: rank 0 has made the directory, so that every rank must see it.
-    """
-    try:
-        return function()
-    except OSError as error:
-        if made and isinstance(error, FileNotFoundError):
-            raise UsageError(f"directory={path!r} is not the same directory on every rank: it must "
-                             "be on a file system that all nodes share") from None
-        kind = SaveFailed if os.path.isdir(path) else UsageError  # a load may still work
-        raise kind(f"directory={path!r} cannot be written: {error.strerror.lower()}; give "
-                   "one that can") from None

@@ -12,15 +12,15 @@ import json
 import os
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
 
 from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from mpitrain.checkpoint.contents import rng, streams
+from mpitrain.checkpoint.contents.parts import Parts
 from mpitrain.checkpoint.reading.opening import Index
 from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.comm import ranks, world
@@ -37,34 +37,38 @@ _loads: Counter[str] = Counter()  # by directory
 
 
 class LoneResume:
-    """One load of a training state. Create it first, because other ranks may wait for that.
+    """One load. Create it first, because other ranks may wait for that.
 
-    Args:
-        own_streams: The program's own generators, by name.
+    It does nothing unless this process `works_alone`, and training continues from `parts`.
     """
 
-    def __init__(self, directory: Directory, own_streams: Mapping[str, Any]) -> None:
-        self._history, self._streams = directory.history, own_streams
-        self._group = world.default_group()
-        self._size = self._group.size() if self._group else launch.count_torch_processes()
+    def __init__(self, directory: Directory, parts: Parts, works_alone: bool) -> None:
+        self._history, self._streams = directory.history, parts.streams
+        self._size = 1
+        if works_alone and parts.is_resumable:
+            self._group = world.default_group()
+            self._size = self._group.size() if self._group else launch.count_torch_processes()
         if self._size == 1:
             return
         self._rank = ranks.in_job()[0]
         path = os.path.abspath(directory.path)
         _loads[path] += 1
         self._key = f"mpitrain generators before load {_loads[path]} from {path} on rank "
-        states = rng.capture() | {name: each.capture() for name, each in own_streams.items()}
+        states = rng.capture() | {name: each.capture() for name, each in parts.streams.items()}
         self._digests = {name: exact_digest(state) for name, state in states.items()}
         if self._group:
             with suppress(RuntimeError):  # the process that served the store has ended
                 store_of(self._group).set(f"{self._key}{self._rank}", json.dumps(self._digests))
 
     @contextmanager
-    def loading(self, index: Index, parts: Mapping[str, Any]) -> Iterator[None]:
+    def loading(self, index: Index, parts: Parts) -> Iterator[None]:
         """Enclose the load of `index`. Raises UsageError before it."""
+        if self._size == 1:
+            yield
+            return
         line = self._history.saves.get(index.name)
         writer = line.author.rank if line and line.author.rank < self._size else 0
-        if self._size == 1 or self._rank == writer:
+        if self._rank == writer:
             yield
             return
         generators = self._find_own_generators(writer)
@@ -105,13 +109,13 @@ class LoneResume:
             stream.restore(streams.of_new_rank(name, stream.capture(), seed))
 
 
-def _find_per_rank_parts(parts: Mapping[str, Any]) -> list[str]:
+def _find_per_rank_parts(parts: Parts) -> list[str]:
     """Return the arguments that training does not keep equal on all ranks."""
     names = [
         f"state[{name!r}]"
-        for name, item in parts["state"].items()
+        for name, item in parts.state.items()
         if not isinstance(item, Module | Optimizer | LRScheduler)
     ]
-    if parts["data"] is not None and not traits_of(parts["data"]).replicated:
+    if parts.data is not None and not traits_of(parts.data).replicated:
         names.append("data")
     return names

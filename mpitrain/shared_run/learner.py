@@ -13,14 +13,14 @@ from torch.optim.lr_scheduler import LRScheduler
 from mpitrain import compressors
 from mpitrain.checkpoint.contents import names, per_rank, rng
 from mpitrain.checkpoint.contents.callables import with_callables
-from mpitrain.checkpoint.contents.state import STATEFUL
+from mpitrain.checkpoint.contents.parts import Parts, check_state_argument
 from mpitrain.checkpoint.format.layout import RUN_RECORD
 from mpitrain.checkpoint.format.tree import Tensors, decode, encode
 from mpitrain.checkpoint.load import from_shared_run, load_parts
 from mpitrain.checkpoint.reading.opening import open_index
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.reading.verify import verify_blocks
-from mpitrain.checkpoint.save import save
+from mpitrain.checkpoint.save import agree_on_state, plan_file, write_file
 from mpitrain.checkpoint.storage.directory import LOG, Directory
 from mpitrain.comm.alone import Alone
 from mpitrain.comm.metered import metered
@@ -29,6 +29,7 @@ from mpitrain.errors import Mismatch, UsageError
 from mpitrain.shared_run.schedule import ScheduleCheck
 from mpitrain.synchronizers.inner.master_weights import find_copies
 from mpitrain.synchronizers.rounds import Tools
+from mpitrain.utils.checkpointable import has_full_state
 from mpitrain.utils.digests import sketch_digest
 from mpitrain.utils.flatten import memory_of
 from mpitrain.utils.optimizer_list import is_zero
@@ -98,10 +99,10 @@ class Learner:
 
     def set_objects(self, objects: Mapping[str, Any] | None) -> bool:
         """Return whether these are other objects than before."""
-        per_rank.check_objects(objects)
+        check_state_argument(objects)
         old, new = self.objects, dict(objects or {})
         for name, item in new.items():
-            if hasattr(item, "full_state_dict") or is_zero(item):
+            if has_full_state(item) or is_zero(item):
                 raise UsageError(
                     f"state[{name!r}] needs all ranks for a save, but in a SharedRun rank 0 saves "
                     "alone: leave it out. The run's optimizer is saved anyway"
@@ -179,7 +180,9 @@ class Learner:
                 self.loaded = True
         record = state | {"schedule": self.schedule.record()}
         parts = self._parts({RUN_RECORD: record}, self.objects)
-        save(Alone(), Directory(directory), "shared", step, parts)
+        alone = Alone()
+        contents = agree_on_state(alone, step, parts)
+        write_file(alone, plan_file(alone, Directory(directory), step, contents), contents)
 
     def load(self, path: str, of_other_run: bool) -> dict[str, Any]:
         """Load a checkpoint on this rank, without its random state; return `save`'s `state`."""
@@ -205,9 +208,8 @@ class Learner:
         self.schedule.loaded = {} if of_other_run else extra[RUN_RECORD].get("schedule", {})
         return dict(extra[RUN_RECORD], round=index.step)
 
-    def _parts(self, extra: dict[str, Any], state: dict[str, Any]) -> dict[str, Any]:
-        parts = {"model": self._model, "optimizer": self._optimizer, "extra": extra, "state": state}
-        return dict.fromkeys(STATEFUL) | parts
+    def _parts(self, extra: dict[str, Any], state: dict[str, Any]) -> Parts:
+        return Parts(model=self._model, optimizer=self._optimizer, extra=extra, state=state)
 
     def _named(self) -> dict[str, Tensor]:
         model = names.unwrapped(self._model)

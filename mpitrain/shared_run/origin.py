@@ -3,7 +3,8 @@
 import os
 from typing import Any
 
-from mpitrain.checkpoint.load import newest_sound
+from mpitrain.checkpoint.contents.parts import Parts
+from mpitrain.checkpoint.find import Finder
 from mpitrain.checkpoint.settings import Record
 from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.comm.alone import Alone
@@ -56,7 +57,7 @@ def _find(path: str) -> str:
         return path
     directory = Directory(path)
     directory.read_only = True
-    if index := newest_sound(Alone(), directory, []):
+    if index := Finder(directory).find_newest(Alone(), Parts()):
         return str(index.path)
     raise UsageError(
         f"start_from={path!r} has no checkpoint: give the directory of a SharedRun, or one of its "

@@ -10,13 +10,20 @@ An object that needs more has `__checkpoint__()`, which returns a `Checkpointabl
 its defaults. The functions at the end of this file are the only ones that probe an object.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, Protocol, TypedDict
 
 from torch import Tensor
 
 StateDict = dict[str, Any]
+
+
+class HasStateDict(Protocol):
+    """All that a plain object needs. torch's checkpoints call it `Stateful`."""
+
+    def state_dict(self) -> Any: ...
+    def load_state_dict(self, state: Any, /) -> Any: ...
 
 
 class CheckpointTraits(NamedTuple):
@@ -141,6 +148,11 @@ def is_stateful(item: object) -> bool:
     return hasattr(item, "state_dict") and hasattr(item, "load_state_dict")
 
 
+def local_state(item: Any) -> Any:
+    """Return an object's `state_dict()`, or a plain dict itself."""
+    return item.state_dict() if is_stateful(item) else item
+
+
 def has_full_state(item: object) -> bool:
     return hasattr(item, "full_state_dict")
 
@@ -150,6 +162,21 @@ def is_collective(item: object) -> bool:
     return bool(getattr(item, "collective_state", False)) and has_full_state(item)
 
 
+def is_optimizer(item: object) -> bool:
+    """Return whether it has parameter groups. Not every wrapper derives from torch's class."""
+    return hasattr(item, "param_groups")
+
+
+def optimizer_slots(optimizer: object) -> Mapping[Any, Any]:
+    """Return an optimizer's present state by parameter. A wrapper may not show any."""
+    return getattr(optimizer, "state", {})
+
+
 def inner_optimizer(optimizer: Any) -> Any:
     """Return the torch optimizer that a DistributedOptimizer wraps, and any other as it is."""
     return getattr(optimizer, "inner", optimizer)
+
+
+def last_epoch_of(scheduler: object) -> int | None:
+    """Return the position of a scheduler that counts as torch's do."""
+    return getattr(scheduler, "last_epoch", None)

@@ -19,13 +19,6 @@ from mpitrain.utils.refusals import refuse
 FOLDER = "/communication/"
 
 
-def state_of(optimizer):
-    """Return {"plan", "rows"} of `optimizer`, None if it does not communicate. Local."""
-    if traits_of(optimizer).communicates:
-        return checkpointable(optimizer).communication_state()
-    return None
-
-
 def path_of(name):
     """Return where the rows called `name` are."""
     return FOLDER + quoted(name)

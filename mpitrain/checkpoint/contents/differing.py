@@ -16,7 +16,7 @@ from mpitrain.checkpoint import inexact
 from mpitrain.checkpoint.agree import on_all
 from mpitrain.checkpoint.contents import dtensors, per_rank
 from mpitrain.checkpoint.contents.names import clean, unwrapped
-from mpitrain.checkpoint.contents.state import State
+from mpitrain.checkpoint.contents.state import RankState
 from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.comm.comparison import compare_by_name
@@ -43,7 +43,7 @@ class ShardGroup(NamedTuple):
     position: str  # of the shards in the mesh
 
 
-def samples(state: State, size: int, model: Any, optimizer: Any) -> dict[Any, int]:
+def samples(state: RankState, size: int, model: Any, optimizer: Any) -> dict[Any, int]:
     """Return a digest for each group of tensors that other ranks should hold too. Local."""
     if size == 1:
         return {}
@@ -54,7 +54,7 @@ def samples(state: State, size: int, model: Any, optimizer: Any) -> dict[Any, in
     return {group: _sample(values, weights, whole) for group, values in groups.items()}
 
 
-def _group_tensors(state: State, size: int) -> dict[Any, list[Any]]:
+def _group_tensors(state: RankState, size: int) -> dict[Any, list[Any]]:
     """Return the values that other ranks should hold too, under these keys:
 
     - "replicated": the tensors of which the save takes one copy
@@ -86,7 +86,7 @@ def _find_shard_group(tensor: Any, first_path: str, size: int) -> ShardGroup | N
     return None
 
 
-def _find_unsampled(state: State, kept_equal: set[str]) -> set[int]:
+def _find_unsampled(state: RankState, kept_equal: set[str]) -> set[int]:
     """Return the ids of the tensors to compare whole: buffers, and what nothing keeps equal."""
     ids = {id(tensor) for buffer in state.buffers.values() for tensor in data_of(buffer)}
     for entry, tensor in zip(state.entries, state.sources, strict=True):
@@ -112,7 +112,7 @@ def _kept_equal(model: Any, optimizer: Any, size: int) -> set[str]:
     return {quoted(clean(name)) for name, x in named if id(x) in ids and x.requires_grad}
 
 
-def separate(comm: Group, state: State, sampled: list[dict[Any, int]]) -> list[str]:
+def separate(comm: Group, state: RankState, sampled: list[dict[Any, int]]) -> list[str]:
     """Make `state` save per rank what differs, and return its paths. Collective.
 
     Buffers are not among the paths, because a forward pass may update them on each rank.
@@ -151,7 +151,7 @@ def _check_shards(differing_groups: set[Any]) -> None:
         )
 
 
-def _separate_replicated(comm: Group, state: State) -> list[str]:
+def _separate_replicated(comm: Group, state: RankState) -> list[str]:
     """Give each replicated tensor that differs a row per rank; return their paths. Collective.
 
     The tensor's own path then holds the values of rank 0.
@@ -170,7 +170,7 @@ def _separate_replicated(comm: Group, state: State) -> list[str]:
     return paths
 
 
-def _separate_buffers(comm: Group, state: State, differing_groups: set[Any]) -> None:
+def _separate_buffers(comm: Group, state: RankState, differing_groups: set[Any]) -> None:
     """Add a row per rank with the buffers that differ, if any do. Collective."""
     names = set()
     if "buffers" in differing_groups:

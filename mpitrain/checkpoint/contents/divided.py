@@ -5,7 +5,7 @@ tensors.
 """
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from mpitrain.checkpoint.format.tree import decode
@@ -16,50 +16,45 @@ from mpitrain.utils.optimizer_list import OptimizerList, members_of
 Place = Sequence[str]  # the keys that lead to a value in a state dict
 
 
-def has_pieces(item: object) -> bool:
-    return traits_of(item).has_pieces
-
-
 @contextlib.contextmanager
-def keeping_pieces(item: object, size: int) -> Iterator[None]:
-    """Let an object, or the members of an `OptimizerList`, keep their pieces. Local.
+def keeping_pieces(objects: Iterable[object], size: int) -> Iterator[None]:
+    """Let the objects, or the members of an `OptimizerList`, keep their pieces. Local.
 
     size: The number of ranks that save. An object that spans more ranks gives whole tensors.
     """
     with contextlib.ExitStack() as stack:
-        for member in _members_with_pieces(item, size):
+        for member in _members_with_pieces(objects, size):
             stack.enter_context(member.keeping_pieces())
         yield
 
 
-def gather_pieces(parts: Mapping[str, Any], size: int) -> None:
+def restore_pieces(objects: Iterable[object], size: int) -> None:
     """Make the state whole after a save or a load, for a later `state_dict()`. Collective."""
-    objects = parts["state"]
-    for item in parts["optimizer"], *(objects[name] for name in sorted(objects)):
-        for member in _members_with_pieces(item, size):
-            member.restore_pieces()
+    for member in _members_with_pieces(objects, size):
+        member.restore_pieces()
 
 
-def _members_with_pieces(item: object, size: int) -> Iterator[Checkpointable]:
-    for member in item.members if isinstance(item, OptimizerList) else [item]:
-        traits = traits_of(member)
-        if traits.has_pieces and traits.ranks <= size:
-            yield checkpointable(member)
+def _members_with_pieces(objects: Iterable[object], size: int) -> Iterator[Checkpointable]:
+    for item in objects:
+        for member in item.members if isinstance(item, OptimizerList) else [item]:
+            traits = traits_of(member)
+            if traits.has_pieces and traits.ranks <= size:
+                yield checkpointable(member)
 
 
 def read_plan(reader: Reader, optimizer: Any, document: Any) -> Any:
     """Return the saved plan of an optimizer, or the plans of an `OptimizerList` by position."""
     members = members_of(optimizer)
     if len(members) == 1:
-        return _read(reader, document, [("method", "kept")] if has_pieces(optimizer) else [])
-    numbers = [number for number, member in enumerate(members) if has_pieces(member)]
+        places = [("method", "kept")] if traits_of(optimizer).has_pieces else []
+        return _read(reader, document, places)
+    numbers = [number for number, member in enumerate(members) if traits_of(member).has_pieces]
     return _read(reader, document, [(str(number), "method", "kept") for number in numbers])
 
 
-def read_state(reader: Reader, item: object, document: Any) -> Any:
-    """Return the saved state of an object in `state`."""
-    places = [("kept",), ("mpitrain", "method", "kept")]
-    return _read(reader, document, places if has_pieces(item) else [])
+def read_state(reader: Reader, document: Any) -> Any:
+    """Return the saved state of an object in `state` that has pieces."""
+    return _read(reader, document, [("kept",), ("mpitrain", "method", "kept")])
 
 
 def _read(reader: Reader, document: Any, places: Sequence[Place]) -> Any:

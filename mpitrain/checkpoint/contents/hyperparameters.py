@@ -91,7 +91,7 @@ class Hyperparameters:
     ) -> None:
         items = _numbered("optimizer", members_of(optimizer)) | _numbered("scheduler", schedulers)
         for name, item in (state or {}).items():
-            if name.startswith("scheduler["):  # see `with_schedulers`
+            if name.startswith("scheduler["):  # see `parts.FURTHER_SCHEDULER`
                 items[name] = item
             elif isinstance(unwrapped_scheduler(item), Optimizer | LRScheduler):
                 items[f"state[{name!r}]"] = item

@@ -4,6 +4,7 @@ torch numbers the parameters of an optimizer in the order in which it was given 
 reordered model would silently swap state; names cannot be swapped.
 """
 
+import inspect
 import sys
 from collections import OrderedDict
 
@@ -15,7 +16,7 @@ from mpitrain.checkpoint.contents.optimizers import SavedOptimizers, whole_state
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils import torch_compat
-from mpitrain.utils.checkpointable import inner_optimizer, traits_of
+from mpitrain.utils.checkpointable import inner_optimizer, is_optimizer, is_stateful, traits_of
 from mpitrain.utils.optimizer_list import is_zero, members_of, parameters_of
 from mpitrain.utils.torch_compat import unwrapped_name as clean
 
@@ -64,8 +65,8 @@ def wrapper_buffers(model):
 
 def loads_as_module(item: object) -> bool:
     """Return whether `item.load_state_dict` is that of torch's Module."""
-    method = getattr(item, "load_state_dict", None)
-    return getattr(method, "__func__", None) is torch.nn.Module.load_state_dict
+    method = item.load_state_dict if is_stateful(item) else None
+    return inspect.ismethod(method) and method.__func__ is torch.nn.Module.load_state_dict
 
 
 def model_state(model):
@@ -89,7 +90,7 @@ def group_names(optimizer, model):
     if model is None:
         raise UsageError("optimizer= needs model=: its state is saved under the model's parameter "
                          "names")
-    if not hasattr(optimizer, "param_groups"):
+    if not is_optimizer(optimizer):
         raise UsageError(f"optimizer={optimizer!r:.60}: give a torch optimizer, or a list of them")
     names = {id(parameter): clean(name) for name, parameter in unwrapped(model).named_parameters()}
     groups = []
@@ -193,22 +194,23 @@ def load_optimizer(saved, optimizer, model):
                 held[slot] = value.to(held[slot].device)
 
 
-def owner_classes(parts, by_layout=False):
+def owner_classes(scheduler, state, by_layout=False):
     """Return the classes of the scheduler, and of the optimizers and schedulers in `state`.
 
     by_layout: Describe a scheduler by its base class in torch and its attributes, not by its name.
     """
-    items = {f"state[{name!r}]": item for name, item in parts["state"].items()}
-    items["the scheduler"] = parts.get("scheduler")
+    items = {f"state[{name!r}]": item for name, item in state.items()}
+    items["the scheduler"] = scheduler
     return {label: kind for label, item in items.items() if (kind := _owner_class(item, by_layout))}
 
 
-def check_owners(saved, parts):
+def check_owners(saved, scheduler, state):
     """Raise Mismatch if a class is not that in the document `owners`, unless it looks renamed."""
-    for label, kind in owner_classes(parts).items():
+    for label, kind in owner_classes(scheduler, state).items():
         if (was := saved.get("classes", {}).get(label, kind)) == kind:
             continue
-        if saved.get("layouts", {}).get(label) != owner_classes(parts, by_layout=True)[label]:
+        layouts = owner_classes(scheduler, state, by_layout=True)
+        if saved.get("layouts", {}).get(label) != layouts[label]:
             raise Mismatch(f"{label} was {was} and is {kind}")
         LOG.info("%s was %s and is %s; loading it, as its attributes fit", label, was, kind)
 

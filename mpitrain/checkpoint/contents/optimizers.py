@@ -11,6 +11,9 @@ from mpitrain.utils.checkpointable import (
     CommunicationState,
     StateDict,
     checkpointable,
+    has_full_state,
+    is_optimizer,
+    local_state,
     traits_of,
 )
 from mpitrain.utils.optimizer_list import OptimizerList, is_zero, parameters_of
@@ -20,7 +23,7 @@ def whole_state_dict(optimizer: Any) -> StateDict:
     """Return torch's state dict with the state of all parameters. Collective if it is sharded."""
     if is_zero(optimizer):
         return zero_state_dict(optimizer)
-    state: Any = getattr(optimizer, "full_state_dict", getattr(optimizer, "state_dict", dict))()
+    state = optimizer.full_state_dict() if has_full_state(optimizer) else local_state(optimizer)
     if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
         raise UsageError(
             f"optimizer={optimizer!r:.60} has no state dict like torch's: give a torch optimizer, "
@@ -34,7 +37,7 @@ class SavedOptimizers(OptimizerList, Checkpointable):
 
     def __init__(self, members: Iterable[Any]) -> None:
         OptimizerList.__init__(self, members)
-        if not self.members or not all(hasattr(each, "param_groups") for each in self.members):
+        if not self.members or not all(map(is_optimizer, self.members)):
             raise UsageError(f"optimizer={self.members!r:.60}: give a list of torch optimizers")
         count = sum(len(set(parameters_of(each))) for each in self.members)
         if shared := count - len(set(parameters_of(self))):

@@ -7,7 +7,7 @@ rank, in the format that `layout` describes.
 import json
 import math
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import torch
@@ -21,10 +21,11 @@ from mpitrain.checkpoint.format.rawbytes import bytes_of, check_plain, empty, fi
 from mpitrain.checkpoint.format.tree import Tensors, decode, encode
 from mpitrain.checkpoint.reading.opening import Index
 from mpitrain.checkpoint.reading.reader import Reader
-from mpitrain.errors import Mismatch, UsageError
-from mpitrain.utils.checkpointable import checkpointable, has_full_state
+from mpitrain.errors import Mismatch
+from mpitrain.utils.checkpointable import checkpointable, has_full_state, is_stateful, local_state
 from mpitrain.utils.digests import exact_digest
 from mpitrain.utils.optimizer_list import is_zero
+from mpitrain.utils.protocols import Group
 from mpitrain.utils.subclasses import is_quantized
 
 FOLDER = "/per_rank/"
@@ -41,33 +42,6 @@ def path_of(name: str) -> str:
     return f"{FOLDER}state/{quoted(name)}"
 
 
-def check_objects(objects: object) -> None:
-    """Validate the `state` argument."""
-    if objects is None:
-        return
-    if not isinstance(objects, Mapping) or not all(isinstance(name, str) for name in objects):
-        hint = "give a dict of objects by name, such as {'meter': meter}"
-        raise UsageError(f"state={objects!r:.60}: {hint}")
-    for name, item in objects.items():
-        stateful = hasattr(item, "state_dict") and hasattr(item, "load_state_dict")
-        if not stateful and not isinstance(item, dict):
-            raise UsageError(
-                f"state[{name!r}] is a {type(item).__name__}, which cannot be loaded in place: "
-                "put it into a dict, or give it state_dict() and load_state_dict()"
-            )
-
-
-def with_schedulers(scheduler: Any, objects: Any) -> tuple[Any, Any]:
-    """Return the arguments `scheduler` and `state`, with all but one scheduler in `state`."""
-    check_objects(objects)
-    objects = objects or {}
-    if hasattr(scheduler, "state_dict") or not isinstance(scheduler, list | tuple):
-        return scheduler, objects
-    others = {f"scheduler[{number}]": each for number, each in enumerate(scheduler) if number}
-    check_objects(others)
-    return next(iter(scheduler), None), {**others, **objects}
-
-
 def get_state(item: Any) -> Any:
     """Return an object's state or a dict's copy. It is a collective for a DistributedOptimizer."""
     if has_full_state(item):
@@ -75,18 +49,18 @@ def get_state(item: Any) -> Any:
         return item.full_state_dict()
     if is_zero(item):
         return whole_state_dict(item)
-    return item.state_dict() if hasattr(item, "state_dict") else dict(item)
+    return item.state_dict() if is_stateful(item) else dict(item)
 
 
 def set_state(item: Any, state: Any) -> None:
     """Load what `get_state` returned, in place."""
     if classes.lacks_factory(state):
-        classes.adopt_factories(state, item.state_dict() if hasattr(item, "state_dict") else item)
+        classes.adopt_factories(state, local_state(item))
     if loads_as_module(item):  # a child may add a dict of options that its parent refuses
         missing, unexpected = item.load_state_dict(state, strict=False)
         if wrong := missing + [key for key in unexpected if not isinstance(state.get(key), dict)]:
             raise Mismatch(f"{wrong[0]!r} is in only one of the checkpoint and the module")
-    elif hasattr(item, "load_state_dict"):
+    elif is_stateful(item):
         item.load_state_dict(state)
     else:
         _assign(item, state if type(state) is type(item) else dict(state), set())
@@ -179,6 +153,19 @@ def gather_nan(comm: Any, rows: Iterable[Row], state: Any) -> None:
     trained = set(state.trained)
     own = [path for row in rows for path in row.find_nan(trained)]
     state.nan.extend(sorted({path for some in comm.all_gather_object(own) for path in some}))
+
+
+def has_own_row(comm: Group, reader: Reader, path: str) -> bool:
+    """Return whether `path` was saved per rank, by as many ranks as there are now."""
+    return path in reader.index.datasets and comm.size == reader.index.world_size
+
+
+def own_buffers(comm: Group, reader: Reader, is_resume: bool) -> dict[str, Any]:
+    """Return this rank's buffers where they differ. Replicas are evaluated with one BatchNorm."""
+    buffers = read(reader, BUFFERS, comm.rank) if has_own_row(comm, reader, BUFFERS) else {}
+    if is_resume or differing_tensors(reader.index):
+        return buffers
+    return {name: x for name, x in buffers.items() if not name.endswith(STATISTICS)}
 
 
 def read(reader: Reader, path: str, rank: int) -> Any:

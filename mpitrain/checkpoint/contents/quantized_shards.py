@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from mpitrain.checkpoint.agree import on_all
+from mpitrain.checkpoint.agree import on_all_with_local
 from mpitrain.checkpoint.contents import dtensors, names, per_rank
 from mpitrain.checkpoint.format import wrappers
 from mpitrain.checkpoint.format.layout import QUANTIZED, Entry
@@ -25,7 +25,7 @@ from mpitrain.utils.subclasses import is_dtensor, is_quantized
 
 
 def find(state: Any) -> list[str]:
-    """Return the paths of the DTensors in a `State` of which this rank's shard is quantized."""
+    """Return the paths of the DTensors in a `RankState` of which this rank's shard is quantized."""
     pairs = zip(state.entries, state.sources, strict=True)
     return [each.path for each, x in pairs if each.held == "shards" and is_quantized(shard_of(x))]
 
@@ -33,17 +33,17 @@ def find(state: Any) -> list[str]:
 def replace(comm: Any, state: Any, paths: Collection[str]) -> None:
     """Make `state` save the DTensors at `paths` as rows. Collective."""
     entries = {k: entry for k, entry in enumerate(state.entries) if entry.path in paths}
-    rows: dict[str, per_rank.Row] = {}
 
-    def encode() -> dict[str, int]:
+    def encode() -> tuple[dict[str, int], dict[str, per_rank.Row]]:
+        rows = {}
         for number, entry in entries.items():
             tensor = state.sources[number]
             box = dtensors.shard_box(tensor, entry.path)
             shard = {"box": list(map(list, box)), "shard": shard_of(tensor)}
             rows[entry.path] = per_rank.Row(shard, entry.path)
-        return {path: row.nbytes for path, row in rows.items()}
+        return {path: row.nbytes for path, row in rows.items()}, rows
 
-    lengths = on_all(comm, encode, SaveFailed)
+    lengths, rows = on_all_with_local(comm, encode, SaveFailed)
     per_rank.gather_nan(comm, rows.values(), state)
     for number, entry in entries.items():
         row = rows.pop(entry.path).padded(max(each.get(entry.path, 0) for each in lengths))

@@ -10,6 +10,7 @@ The state of each is bytes, as many on every rank:
 import json
 import random
 import zlib
+from typing import Protocol
 
 import numpy
 import torch
@@ -18,6 +19,13 @@ from mpitrain.checkpoint.contents import rng
 from mpitrain.errors import Damaged, Mismatch, UsageError
 
 ROOM = 1 << 14  # bytes of a numpy generator's state: the longest, MT19937's, takes half of it
+
+
+class RandomStream(Protocol):
+    """A random generator whose state is bytes."""
+
+    def capture(self) -> bytes: ...
+    def restore(self, state: bytes) -> None: ...
 
 
 def stream(name, generator, known):

@@ -13,18 +13,19 @@ from torch.nn import Module, Parameter
 from torch.optim import Optimizer
 
 from mpitrain.checkpoint.contents import names
+from mpitrain.checkpoint.contents.parts import Parts
 from mpitrain.checkpoint.format.layout import quoted
-from mpitrain.utils.checkpointable import is_collective
+from mpitrain.utils.checkpointable import is_collective, optimizer_slots
 
 Named = dict[str, Parameter]
 
 
-def find_prefixes(parts: Mapping[str, Any], weights: Mapping[str, Any] | None) -> list[str]:
+def find_prefixes(parts: Parts, weights: Mapping[str, Any] | None) -> list[str]:
     """Return the paths at or below which a save of `parts` holds such tensors. Local.
 
     weights: The model's state dict, whose keys may be others than the names of its parameters.
     """
-    model, optimizer, objects = parts["model"], parts["optimizer"], parts["state"]
+    model, optimizer, objects = parts.model, parts.optimizer, parts.state
     prefixes = []
     optimizers = [item for item in objects.values() if isinstance(item, Optimizer)]
     if optimizer is not None:
@@ -70,7 +71,7 @@ def _trainable(named: Named) -> Named:
 
 def _optimized(named: Named, optimizers: list[Any]) -> Named:
     """Return the trained parameters. One with state may be frozen only in this step."""
-    states = [getattr(optimizer, "state", {}) for optimizer in optimizers]
+    states = [optimizer_slots(optimizer) for optimizer in optimizers]
     return {
         name: param
         for name, param in named.items()

@@ -1,28 +1,36 @@
 """Snapshots the objects given to `Checkpoints.load`, so that a loop can resume mid-epoch."""
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from mpitrain.checkpoint.contents import per_rank, rng
-from mpitrain.utils.checkpointable import checkpointable, is_collective, traits_of
+from mpitrain.checkpoint.contents.parts import Parts
+from mpitrain.utils.checkpointable import (
+    checkpointable,
+    is_collective,
+    is_optimizer,
+    last_epoch_of,
+    traits_of,
+)
 from mpitrain.utils.optimizer_list import members_of
 
 
 class TrainingState:
     """Implements `utils.checkpointable.TrainingState` for the arguments of `load`."""
 
-    def __init__(self, parts: Mapping[str, Any], streams: Mapping[str, Any]) -> None:
-        optimizer, scheduler, scaler = parts["optimizer"], parts["scheduler"], parts["scaler"]
-        named = list(parts["state"].values())
+    def __init__(self, parts: Parts) -> None:
+        optimizer, scheduler, scaler = parts.optimizer, parts.scheduler, parts.scaler
+        named = list(parts.state.values())
         schedulers = [item for item in named if isinstance(item, LRScheduler)]
         # The state of a compressor or synchronizer goes with the optimizer's tensors.
         local = [item for item in named if not is_collective(item)]
-        objects = scheduler, scaler, parts["extra"], *local
-        self._streams = streams
+        objects = scheduler, scaler, parts.extra, *local
+        self._has_data = parts.data is not None
+        self._streams = parts.streams
         self._optimizers = [optimizer, *(item for item in named if isinstance(item, Optimizer))]
         self._schedulers = [scheduler, *schedulers]
         self._objects = [x for x in objects if x is not None and not isinstance(x, Optimizer)]
@@ -35,7 +43,8 @@ class TrainingState:
 
     def loaded(self) -> None:
         """Remember the random state that a checkpoint has just restored."""
-        self._restore_loaded = self._snapshot_generators()
+        if self._has_data:  # nothing else calls `start`
+            self._restore_loaded = self._snapshot_generators()
 
     def start(self) -> None:
         """Undo what the program has drawn from the random generators since the load."""
@@ -67,11 +76,11 @@ class TrainingState:
 
     def schedule(self) -> list[Any]:
         """Return a value that changes when a scheduler steps."""
-        epochs = [getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers]
+        epochs = list(map(last_epoch_of, self._schedulers))
         return epochs + [repr(group.get("lr")) for group in self._groups()]
 
     def _groups(self) -> list[dict[str, Any]]:
-        return [group for opt in self._optimizers for group in getattr(opt, "param_groups", ())]
+        return [group for x in filter(is_optimizer, self._optimizers) for group in x.param_groups]
 
     def _snapshot_generators(self) -> Callable[[], None]:
         shared = rng.capture()

@@ -15,6 +15,7 @@ import torch
 
 from mpitrain.checkpoint.agree import described, on_all, on_root
 from mpitrain.checkpoint.contents import communication, dtensors, names
+from mpitrain.checkpoint.contents.parts import Parts
 from mpitrain.checkpoint.format import bulk
 from mpitrain.checkpoint.format.dtypes import DTYPES
 from mpitrain.checkpoint.format.layout import Entry, Span, file_name, quoted
@@ -111,7 +112,7 @@ class Snapshot:
         self._blocks = BlockIndex(task)
         self._held = self._copy.sums != 0 if self._copy else numpy.zeros(self._blocks.count, bool)
 
-    def fetch(self, parts: dict[str, Any], token: str) -> Index:
+    def fetch(self, parts: Parts, token: str) -> Index:
         """Complete each node's file for loading `parts`, and return its Index.
 
         Raises:
@@ -178,15 +179,15 @@ class Snapshot:
                 files.clean_up(task.path)
         return task
 
-    def _needed(self, parts: dict[str, Any]) -> Any:
+    def _needed(self, parts: Parts) -> Any:
         """Return a mask of the blocks that this rank reads; whole datasets count for one a node."""
-        model = parts["model"]
+        model = parts.model
         state = names.model_state(model) if dtensors.is_sharded(model) else {}
         sharded = {quoted(name): x for name, x in state.items() if dtensors.is_dtensor(x)}
         needed = numpy.zeros(self._blocks.count, bool)
         for number, entry in enumerate(self._blocks.entries):
             part = entry.path.split("/")[1]
-            if part in ("model", "optimizer") and parts[part] is None:
+            if part in ("model", "optimizer") and part not in parts.given:
                 continue
             lo, hi = self._needed_bytes(entry, sharded)
             if lo < hi:

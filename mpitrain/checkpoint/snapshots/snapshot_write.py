@@ -18,6 +18,7 @@ from typing import Any
 from mpitrain.checkpoint import save
 from mpitrain.checkpoint.agree import described, on_root
 from mpitrain.checkpoint.contents import per_rank
+from mpitrain.checkpoint.contents.state import RankState
 from mpitrain.checkpoint.format import divergence
 from mpitrain.checkpoint.format.layout import Entry, Span, spans
 from mpitrain.checkpoint.format.rawbytes import bytes_of
@@ -84,7 +85,12 @@ class SnapshotWriter:
         self._lengths: dict[str, int] = {}  # of padded datasets
 
     def write(
-        self, channel: Any, name: Name, keep: Name | None, parts: Any, check: Callable[[], None]
+        self,
+        channel: Any,
+        name: Name,
+        keep: Name | None,
+        agree_on_state: Callable[[], RankState],
+        check: Callable[[], None],
     ) -> list[str]:
         """Replace all snapshots but `keep` by `name`; return each node's error, or "". Collective.
 
@@ -94,10 +100,8 @@ class SnapshotWriter:
         So with the fence in it, no file of a later attempt is removed.
         """
         comm, directory, is_first = self._comm, self._directory, self._comm.local_rank == 0
-        old: list[str] = []
-        state, _ = save.agreed_state(
-            comm, name.step, parts, lambda: old.extend(directory.names() if is_first else ())
-        )
+        old = directory.names() if is_first else []
+        state = agree_on_state()  # its first collective tells rank 0 that all nodes have listed
         entries, sources = self._complete(state, check)
         if self._plan is None or self._plan.blocks.entries != entries:
             self._plan = Plan(comm, self._nodes, self.node, entries)
@@ -123,7 +127,7 @@ class SnapshotWriter:
         return [errors[ranks[0]] for ranks in self._nodes]
 
     def _complete(
-        self, state: Any, check: Callable[[], None]
+        self, state: RankState, check: Callable[[], None]
     ) -> tuple[tuple[Entry, ...], list[Any]]:
         """Return the entries and sources of `state`, padded, and with those of rank 0 on all."""
         pairs = list(zip(state.entries, state.sources, strict=True))

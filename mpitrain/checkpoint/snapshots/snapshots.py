@@ -17,11 +17,14 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any
 
 import torch
 
 from mpitrain.checkpoint.agree import described, on_all, on_root
+from mpitrain.checkpoint.contents.parts import Parts
+from mpitrain.checkpoint.contents.state import RankState
 from mpitrain.checkpoint.format.layout import SNAPSHOTS, file_name
 from mpitrain.checkpoint.reading.opening import Index, open_index
 from mpitrain.checkpoint.snapshots.snapshot_directory import Name, SnapshotDirectory, parse
@@ -95,7 +98,7 @@ class Snapshots:
             exit_hooks.on_shutdown(weakref.WeakMethod(self._at_shutdown))
         self._open()
 
-    def take(self, step: int, parts: dict[str, Any]) -> str | None:
+    def take(self, step: int, agree_on_state: Callable[[], RankState]) -> str | None:
         """Write a snapshot; return the path of this node's file, or None if it is not complete."""
         self._open()
         self._serial += 1
@@ -106,7 +109,7 @@ class Snapshots:
             if not self._is_recorded:
                 self._record(self._newest_shared())
 
-        errors = self._writer.write(self._channel, name, self._newest, parts, check)
+        errors = self._writer.write(self._channel, name, self._newest, agree_on_state, check)
         failed = list(map(bool, errors))
         is_complete = not any(failed[node - 1] and failed[node] for node in range(len(failed)))
         if is_complete:
@@ -165,7 +168,7 @@ class Snapshots:
         self._loaded = self._newest = None
         self._saved = -1
 
-    def load_newer(self, step: int, parts: dict[str, Any]) -> Index | None:
+    def load_newer(self, step: int, parts: Parts) -> Index | None:
         """Return the Index of the newest snapshot after `step` that is complete on every node."""
         comm = self._comm
         while self._candidates and self._candidates[0].step > step:
@@ -178,7 +181,7 @@ class Snapshots:
                 except SaveFailed as error:
                     path = self._save(snapshot)
                     self._notes.append(f"its snapshot was saved there, as it did not fit: {error}")
-                    return on_root(comm, lambda path=path: open_index(path), Unreadable)
+                    return on_root(comm, partial(open_index, path), Unreadable)
             except Damaged as error:
                 self._notes.append(f"skipped the snapshot of step {name.step}: {error}")
                 continue

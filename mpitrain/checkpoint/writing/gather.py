@@ -183,7 +183,7 @@ class Gather:
 
     @contextlib.contextmanager
     def sources(self, plain: SourceOf = _no_plain_source) -> Iterator[SourceOf]:
-        """Extend `save.sources` to DTensors and pieces. Ask for each Span once, in order."""
+        """Extend the `plain` sources to DTensors and pieces. Ask for each Span once, in order."""
         if not self._tensors:
             yield plain
             return

@@ -188,15 +188,11 @@ def test_a_rank_that_was_not_there_gets_the_same_generators_by_either_way(run, t
     called(capsys, "convert", run, tmp_path / "out", "--world", 3)
     drawn = []
     for path in (run, tmp_path / "out"):
-
-        class Third:
-            rank, size = 2, 3
-
         index = open_index(os.path.join(path, "step-00000003.h5"))
-        from mpitrain.checkpoint.load import _restore_generators
+        from mpitrain.checkpoint.load import restore_generators
 
         with Reader(index) as reader:
-            _restore_generators(Third, reader)
+            restore_generators(reader, rank=2, own={})
         drawn.append((float(torch.rand(())), numpy.random.rand()))
     assert drawn[0] == drawn[1]
 

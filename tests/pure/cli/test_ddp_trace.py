@@ -176,7 +176,7 @@ def test_the_commands_say_what_was_measured_and_name_the_ddp_call(run, capsys):
 
 def test_checkpoints_and_marked_data_are_measured(run, monkeypatch):
     model, checkpoints = make_model(), mt.Checkpoints(run, comm=None)
-    monkeypatch.setattr(checkpoints, "_hand_over", lambda *_: spend(0.5))
+    monkeypatch.setattr(checkpoints, "_save", lambda *_: spend(0.5))
     model(torch.ones(1, WIDTH)).sum().backward()
     checkpoints.save(1, blocking=False)
     with trace.span("data"):
