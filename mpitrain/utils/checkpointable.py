@@ -134,6 +134,9 @@ class _Plain(Checkpointable):
     """Stands for any object without `__checkpoint__`."""
 
 
+# -- the adapter ---------------------------------------------------------------------------------
+
+
 def checkpointable(item: object) -> Checkpointable:
     """Return the part that `item`, which may be any object or None, takes in a checkpoint."""
     own: Callable[[], Checkpointable] = getattr(item, "__checkpoint__", _Plain)
@@ -162,14 +165,20 @@ def is_collective(item: object) -> bool:
     return bool(getattr(item, "collective_state", False)) and has_full_state(item)
 
 
+# Optimizers and schedulers need not derive from torch's, and may then lack some of their members.
+
+
 def is_optimizer(item: object) -> bool:
-    """Return whether it has parameter groups. Not every wrapper derives from torch's class."""
     return hasattr(item, "param_groups")
 
 
 def optimizer_slots(optimizer: object) -> Mapping[Any, Any]:
-    """Return an optimizer's present state by parameter. A wrapper may not show any."""
+    """Return an optimizer's present state by parameter."""
     return getattr(optimizer, "state", {})
+
+
+def optimizer_defaults(optimizer: object) -> Mapping[str, Any]:
+    return getattr(optimizer, "defaults", {})
 
 
 def inner_optimizer(optimizer: Any) -> Any:
@@ -177,6 +186,9 @@ def inner_optimizer(optimizer: Any) -> Any:
     return getattr(optimizer, "inner", optimizer)
 
 
+def optimizer_of(scheduler: object) -> Any:
+    return getattr(scheduler, "optimizer", None)
+
+
 def last_epoch_of(scheduler: object) -> int | None:
-    """Return the position of a scheduler that counts as torch's do."""
     return getattr(scheduler, "last_epoch", None)

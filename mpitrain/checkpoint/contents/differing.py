@@ -21,7 +21,7 @@ from mpitrain.checkpoint.format.layout import quoted
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.comm.comparison import compare_by_name
 from mpitrain.errors import Disagreement, SaveFailed
-from mpitrain.utils.checkpointable import traits_of
+from mpitrain.utils.checkpointable import optimizer_slots, traits_of
 from mpitrain.utils.digests import differing_ranks, exact_digest, sketch_digest
 from mpitrain.utils.dtensors import shard_position
 from mpitrain.utils.optimizer_list import parameters_of
@@ -193,7 +193,7 @@ def report(paths: list[str], model: Any, optimizer: Any, size: int) -> bool:
     trained = {quoted(clean(name)): param for name, param in named if param.requires_grad}
     differing = trained.keys() & {path.removeprefix("/model/") for path in paths}
     equal = [param for name, param in trained.items() if name not in differing]
-    if len(differing) <= len(equal) or getattr(optimizer, "state", {}).keys() & equal:
+    if len(differing) <= len(equal) or optimizer_slots(optimizer).keys() & equal:
         differing &= _kept_equal(model, optimizer, size)
     if not differing or is_allowed("different_models"):
         LOG.info("the ranks differ in %s, so each rank's values are saved", paths[0])

@@ -42,7 +42,12 @@ from mpitrain.checkpoint.setting_values import group_options, plain
 from mpitrain.checkpoint.settings import NO_RECORD, Policy, Record, SettingVerdict, summarize
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch
-from mpitrain.utils.checkpointable import inner_optimizer
+from mpitrain.utils.checkpointable import (
+    inner_optimizer,
+    is_optimizer,
+    optimizer_defaults,
+    optimizer_of,
+)
 from mpitrain.utils.optimizer_list import has_known_step, members_of
 from mpitrain.utils.torch_compat import chained_schedulers
 
@@ -221,7 +226,7 @@ class _Settings:
     def __init__(self, label: str, item: Any) -> None:
         self.label = label
         self.item = item
-        self.is_optimizer = not label.startswith("scheduler") and hasattr(item, "param_groups")
+        self.is_optimizer = not label.startswith("scheduler") and is_optimizer(item)
         self.is_first = item not in _first_loads
         state = self._read_state()
         self._current = _values(state)
@@ -258,8 +263,8 @@ class _Settings:
     @property
     def groups(self) -> Any:
         """The parameter groups of this optimizer, or of the one that this scheduler drives."""
-        owner = self.item if self.is_optimizer else getattr(self.item, "optimizer", None)
-        return getattr(owner, "param_groups", ())
+        owner = self.item if self.is_optimizer else optimizer_of(self.item)
+        return owner.param_groups if is_optimizer(owner) else ()
 
     @property
     def schedule(self) -> Schedule:
@@ -414,7 +419,7 @@ def _values(state: Values) -> Values:
 
 
 def _plain_defaults(item: Any) -> Values:
-    return {key: _plain(value) for key, value in getattr(item, "defaults", {}).items()}
+    return {key: _plain(value) for key, value in optimizer_defaults(item).items()}
 
 
 def _readable(value: Any) -> Any:

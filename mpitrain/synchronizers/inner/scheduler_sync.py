@@ -11,24 +11,19 @@ torch sets `initial_lr`, and `GradScaler.step` reads `_step_supports_amp_scaling
 import pickle
 import weakref
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 from torch.amp import GradScaler
 
 from mpitrain.errors import ResultWarning, UsageError
+from mpitrain.utils.checkpointable import HasStateDict
 from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import never_compile
 from mpitrain.utils.user_code import warn
 
 REGISTER = "call optimizer.register_state(scheduler, scaler) on all ranks"
 BEHIND = "this rank has made fewer steps than the leading one"
-
-
-class Stateful(Protocol):
-    def state_dict(self) -> dict[str, Any]: ...
-
-    def load_state_dict(self, state: dict[str, Any], /) -> object: ...
 
 
 class LeaderState(NamedTuple):
@@ -48,7 +43,7 @@ class SchedulerSync:
         self.scaler = scaler
         self._optimizer = optimizer
         self._is_scaled = False  # whether a GradScaler has stepped the optimizer
-        self._references: list[Callable[[], Stateful | None]] = []
+        self._references: list[Callable[[], HasStateDict | None]] = []
         if isinstance(scaler, GradScaler):
             self.add([scaler])
 
@@ -105,7 +100,7 @@ class SchedulerSync:
         for group, theirs in zip(self._optimizer.param_groups, options, strict=True):
             group.update(theirs)
 
-    def _registered(self) -> list[Stateful]:
+    def _registered(self) -> list[HasStateDict]:
         return [item for reference in self._references if (item := reference()) is not None]
 
     def _lacks_scheduler(self) -> bool:
@@ -144,7 +139,7 @@ class SchedulerSync:
                 item.load_state_dict(state)
 
 
-def _reference(item: Any) -> Callable[[], Stateful | None]:
+def _reference(item: Any) -> Callable[[], HasStateDict | None]:
     """Return a weak reference if possible: a scheduler would keep its optimizer alive."""
     try:
         return weakref.ref(item)
