@@ -64,11 +64,11 @@ def test_traffic_keeps_its_counts(commit):
 @pytest.mark.parametrize("commit", COMMITS)
 def test_a_sampler_continues_with_the_same_batches(commit):
     for name, sampler, batches in stored(commit, "samplers"):
-        if "batches()" not in name:  # after it, a plain loop is one that evaluates
-            assert plain_loop(sampler) == batches, name
-    for name, sampler, batches in stored(commit, "samplers"):
-        next(iter(sampler.epochs()))
-        assert plain_loop(batch for _, batch in sampler.batches(sampler)) == batches, name
+        if name.endswith("in batches()"):
+            found = [batch for _ in sampler.epochs(1) for _, batch in sampler.batches(sampler)]
+        else:
+            found = sampler
+        assert plain_loop(found) == batches, name
 
 
 @pytest.mark.parametrize("commit", COMMITS)
