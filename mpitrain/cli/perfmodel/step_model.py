@@ -24,7 +24,7 @@ from mpitrain.gradients import arena
 from mpitrain.gradients.bucket_assignment import prices, trials
 from mpitrain.synchronizers import ASP, SSP, Backup, Gossip, MajorityVote, OneBitAdam, Stale
 from mpitrain.synchronizers.decentralized import topology
-from mpitrain.synchronizers.local_steps.averaging import period_from_timing
+from mpitrain.synchronizers.local_steps.period import period_from_timing
 from mpitrain.synchronizers.local_steps.replica import PART_BYTES
 from mpitrain.synchronizers.protocol import resolve_between, traits_of
 

@@ -19,6 +19,7 @@ import torch
 from mpitrain.runtime.exit_hooks import on_shutdown
 from mpitrain.synchronizers.asynchronous.delayed_reduce import ReduceQueue
 from mpitrain.synchronizers.inner.optimizer_state import sync_schedulers
+from mpitrain.synchronizers.local_steps.events import END_ROUND, Event
 from mpitrain.synchronizers.local_steps.local_base import LocalMethod
 from mpitrain.synchronizers.local_steps.rank_status import StatusExchange, Summary
 from mpitrain.synchronizers.local_steps.replica import PART_BYTES
@@ -168,12 +169,12 @@ class AsyncMethod(LocalMethod):
         self._round_start = 0  # `_calls` when this rank last waited for all others
         self._trained = False  # in this step; not so after an overflow
 
-    def events(self) -> Iterable[int]:
+    def events(self) -> Iterable[Event]:
         start = time.perf_counter()
         self._submit()
-        self._trained, self.round_ended = False, self.background.round_due
+        self._trained = False
         self.exchange_seconds = time.perf_counter() - start
-        return ()
+        return [END_ROUND] if self.background.round_due else []
 
     def finish(self, summary: Summary) -> None:
         sync_schedulers(self._tools, summary)

@@ -15,8 +15,9 @@ from mpitrain.comm.replicas import broadcast_parameters, for_each_large
 from mpitrain.compressors import list_compressors
 from mpitrain.errors import UsageError
 from mpitrain.gradients.arena import Part
+from mpitrain.synchronizers.local_steps.events import END_ROUND, SEND, Event
 from mpitrain.synchronizers.local_steps.local_base import LocalMethod
-from mpitrain.synchronizers.local_steps.rank_status import EXCHANGE, Summary
+from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import (
     PART_BYTES,
     Flats,
@@ -161,15 +162,16 @@ class PipelinedMethod(LocalMethod):
         self._steps = 0
         self._trained = False  # in this step; not so after an overflow or without a batch
 
-    def events(self) -> Iterator[int]:
+    def events(self) -> Iterator[Event]:
         self.in_sync = False
-        yield EXCHANGE
-        self.round_ended = self._steps % ROUND_STEPS == 0
+        yield SEND
+        if self._steps % ROUND_STEPS == 0:
+            yield END_ROUND
 
-    def needs_status(self, event: int) -> bool:
+    def needs_status(self, event: Event) -> bool:
         return (self._steps + 1) % ROUND_STEPS == 0
 
-    def run(self, event: int, summary: Summary | None) -> None:
+    def run(self, event: Event, summary: Summary | None) -> None:
         self._steps += 1
         self._exchange(summary)
         self._trained = False

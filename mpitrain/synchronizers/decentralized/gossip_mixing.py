@@ -22,8 +22,9 @@ from mpitrain.compressors import Compressor, RankContext
 from mpitrain.compressors.protocol import traits_of
 from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.decentralized import topology
+from mpitrain.synchronizers.local_steps.events import BARRIER, END_ROUND, SEND, UNFREEZE, Event
 from mpitrain.synchronizers.local_steps.local_base import LocalMethod
-from mpitrain.synchronizers.local_steps.rank_status import EXCHANGE, Summary
+from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica, clone, trainable, wait
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.transports.compressed import bucket_compressor, tensor_bounds
@@ -31,7 +32,6 @@ from mpitrain.utils.protocols import Work
 
 ROUND_EXCHANGES = 16  # between two control all-reduces, for which all ranks wait
 ASYNC_ROUND_STEPS = 64  # the same with waits=False
-BARRIER, UNFREEZE = EXCHANGE + 1, EXCHANGE + 2  # events with waits=False
 LOSSY_ERROR = 0.1  # a compressor with a larger `relative_error` gets LOSSY_CONSENSUS
 LOSSY_CONSENSUS = 0.04  # with 1 % of the values sent, 0.08 diverges on 8 ranks ("exponential")
 
@@ -112,29 +112,30 @@ class GossipMixing(LocalMethod):
                     self._estimates["to", to, part.index] = part.span.clone()
                     self._estimates["from", source, part.index] = part.span.clone()
 
-    def events(self) -> Iterator[int]:
+    def events(self) -> Iterator[Event]:
         self._age += 1
         self._steps += 1
-        self.in_sync = self.round_ended = False
+        self.in_sync = False
         if not self.lockstep and trainable(self._tools.params, self._replica.indices):
             yield UNFREEZE
         if self._age >= self._every and (
             self.lockstep or all(message.work.done() for message in self._in_flight)
         ):
             self._age = 0
-            yield EXCHANGE
-            self.round_ended = self.lockstep and self._exchanges % ROUND_EXCHANGES == 0
+            yield SEND
+            if self.lockstep and self._exchanges % ROUND_EXCHANGES == 0:
+                yield END_ROUND
         if not self.lockstep and self._steps % ASYNC_ROUND_STEPS == 0:
             yield BARRIER
-            self.round_ended = True
+            yield END_ROUND
 
-    def needs_status(self, event: int) -> bool:
+    def needs_status(self, event: Event) -> bool:
         return event == BARRIER or self.lockstep and (self._exchanges + 1) % ROUND_EXCHANGES == 0
 
-    def run(self, event: int, summary: Summary | None) -> None:
+    def run(self, event: Event, summary: Summary | None) -> None:
         if event == UNFREEZE:
             self.finish(Summary())
-        elif event == EXCHANGE:
+        elif event == SEND:
             start = time.perf_counter()
             self._mix()
             if self._add_new_params():

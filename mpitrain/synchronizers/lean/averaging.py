@@ -7,7 +7,8 @@ from mpitrain.synchronizers.lean.noise import NO_TERMS, NoiseEstimate
 from mpitrain.synchronizers.lean.settings import LeanSettings
 from mpitrain.synchronizers.lean.shared_moments import SharedMoments
 from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
-from mpitrain.synchronizers.local_steps.rank_status import EXCHANGE, IDLE, Summary
+from mpitrain.synchronizers.local_steps.events import IDLE, Event
+from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.rounds import Tools
 
 SHARING_STEPS = 16  # between two exchanges of the second moments' means
@@ -30,14 +31,13 @@ class LeanAveraging(Averaging):
         self._noise, self._settings = noise, settings
         self._shared_moments = SharedMoments(tools)
         self._sharing_rounds = max(1, SHARING_STEPS // every)
-        self._last_send = EXCHANGE + 2 * (parts - 1)  # the event that ends a round
 
-    def status_terms(self, event: int) -> Sequence[float]:
+    def status_terms(self, event: Event) -> Sequence[float]:
         if event in (self._last_send, IDLE):  # an idle rank does not know the event yet
             return self._noise.status_terms()
         return NO_TERMS  # the others may still be on the GPU
 
-    def run(self, event: int, summary: Summary | None) -> None:
+    def run(self, event: Event, summary: Summary | None) -> None:
         if event != self._last_send or summary is None:
             super().run(event, summary)
             return

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from mpitrain.compressors import Compressor, Int1
 from mpitrain.synchronizers.lean.batches import batches
-from mpitrain.synchronizers.local_steps.averaging import Fragment
+from mpitrain.synchronizers.local_steps.fragments import Fragment
 from mpitrain.synchronizers.local_steps.replica import wide_dtype
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.dtensors import by_sharding

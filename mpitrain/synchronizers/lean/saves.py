@@ -35,8 +35,11 @@ class LeanSaves:
             params[:] = originals
 
     def average_weights(self, indices: Collection[int]) -> list[int]:
-        fragments = self._method.anchored_fragments() if indices else []
-        return [i for each in fragments for i in put_one_bit_mean(self._tools, each, indices)]
+        if not indices:
+            return []
+        fragments = self._method.fragments
+        fragments.broadcast_anchors()
+        return [i for each in fragments.all for i in put_one_bit_mean(self._tools, each, indices)]
 
     def equalize_optimizer_state(self) -> None:
         tools = self._tools

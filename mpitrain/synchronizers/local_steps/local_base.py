@@ -1,17 +1,25 @@
-"""The round logic of all synchronizers whose ranks take local steps.
+"""Drives the rounds of all synchronizers whose ranks take local steps.
 
-After each step, a `LocalMethod` yields the events that are due, and `LocalRounds` runs them on all
-ranks. An event is a number, so that a rank without batches can take part; see `rank_status`.
+`LocalRounds` does what all of them need, and a `LocalMethod` what differs. A training step is:
+
+    begin     before the first local step, the method takes a `snapshot` of the common weights
+    update    the optimizer steps with this rank's own gradients, unless they have overflowed
+    step      the method yields the `events` that are due. For each of them,
+                the ranks exchange their status, which also aligns their GradScalers,
+                and the method `run`s the event.
+              At END_ROUND the model's buffers are made equal.
+
+`synchronize()` and a save call `finish`, which ends the round early. Within `join`, a rank that is
+out of batches learns each event from the status, and runs it too.
 """
 
 from __future__ import annotations
 
-import contextlib
 import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -20,16 +28,8 @@ from mpitrain.errors import ResultWarning, UsageError
 from mpitrain.synchronizers.inner.inner_settings import InnerSettings
 from mpitrain.synchronizers.inner.master_weights import on_master_weights
 from mpitrain.synchronizers.inner.optimizer_state import StateCoverage
-from mpitrain.synchronizers.local_steps.rank_status import (
-    END_ROUND,
-    FINISH,
-    IDLE,
-    RankStatus,
-    StatusExchange,
-    Summary,
-    next_event,
-    partly_finished,
-)
+from mpitrain.synchronizers.local_steps.events import END_ROUND, FINISH, IDLE, Event
+from mpitrain.synchronizers.local_steps.rank_status import RankStatus, StatusExchange, Summary
 from mpitrain.synchronizers.rounds import Closure, Rounds, Step, Tools
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.user_code import warn
@@ -43,19 +43,19 @@ logger = get_logger(__name__)
 
 
 class LocalMethod(ABC):
-    """The part of the round logic that differs between synchronizers."""
+    """The part of the rounds that differs between synchronizers."""
 
-    in_sync = True  # all ranks have the same model, and nothing is in flight
+    in_sync = True  # all ranks have the same model, and nothing is in flight; the method sets it
     replicas_equal = False  # they have the same model even while something is in flight
     lockstep = True  # all ranks run an event in the same step
     writes_weights = False  # to `Tools.params`, in `run` and `finish`, without the optimizer
-    round_ended = False  # with the last step
     exchange_seconds = 0.0  # of the last exchange
-    drift = 0.0
-    background: BackgroundThread | None = None
+    drift = 0.0  # see `Rounds`
+    background: BackgroundThread | None = None  # communicates for this rank while it computes
 
     @property
     def resumable(self) -> bool:
+        """Whether `state_dict` is complete without a synchronization."""
         return self.in_sync
 
     def snapshot(self) -> None:  # noqa: B027
@@ -66,18 +66,22 @@ class LocalMethod(ABC):
         return step(closure)
 
     @abstractmethod
-    def events(self) -> Iterable[int]:
-        """Yield the events that are due after a step; each is run before the next is yielded."""
+    def events(self) -> Iterable[Event]:
+        """Yield the events that are due after a step, and last END_ROUND if it ends a round.
 
-    def needs_status(self, event: int) -> bool:
+        Each is run before the next is yielded. A rank that is out of batches only runs them.
+        """
+
+    def needs_status(self, event: Event) -> bool:
+        """Say whether the ranks exchange their status first, for which they wait for each other."""
         return True
 
-    def status_terms(self, event: int) -> Sequence[float]:
+    def status_terms(self, event: Event) -> Sequence[float]:
         """Return numbers for the ranks to add up in `Summary.sums`, always as many. Local."""
         return ()
 
-    def run(self, event: int, summary: Summary | None) -> None:  # noqa: B027
-        """Run `event`. Collective."""
+    def run(self, event: Event, summary: Summary | None) -> None:  # noqa: B027
+        """Run `event`. `summary` is None if the ranks have exchanged no status. Collective."""
 
     @abstractmethod
     def finish(self, summary: Summary) -> None:
@@ -92,7 +96,7 @@ class LocalMethod(ABC):
 
     @abstractmethod
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume with other parameters, and discard what is in flight."""
+        """Resume with other parameters, and discard what is in flight. `state` may be empty."""
 
 
 class LocalRounds(Rounds):
@@ -106,7 +110,6 @@ class LocalRounds(Rounds):
     resumable = property(lambda self: self._method.resumable)
     drift = property(lambda self: self._method.drift)
     late = property(lambda self: self._background.late if self._background else 0)
-    _background = property(lambda self: self._method.background if self.local else None)
 
     def __init__(
         self,
@@ -115,24 +118,31 @@ class LocalRounds(Rounds):
         start: int = 0,
         loss: Callable[[], float] | None = None,
     ) -> None:
+        comm = tools.comm
         self.local = start == 0
         self.replaces_step = type(method).update is not LocalMethod.update
         self.settings: InnerSettings | None = None  # replace the optimizer's own in each update
-        self._tools, self._method, self._start = tools, method, start
+        self._tools = tools
+        self._method = method
+        self._start = start
         self._loss = loss or (lambda: 0.0)
-        self._loss_scale = tools.loss_scale
-        self._status = StatusExchange(
-            tools.open_channel("meetings"), tools.comm.rank, tools.comm.size
-        )
-        self._steps = self._steps_since_event = 0
-        self._step_seconds, self._event_time = 0.0, time.perf_counter()
-        self._has_snapshot = self._joining = False
-        self._extended_timeout = tools.cleanup.enter_context(contextlib.ExitStack())
+        self._status = StatusExchange(tools.open_channel("meetings"), comm.rank, comm.size)
         self._coverage = StateCoverage(None if self.replaces_step else tools.optimizer)
+        self._timer = _StepTimer(tools)
+        self._steps = 0
+        self._has_snapshot = False
+        self._joining = False
+
+    @property
+    def _background(self) -> BackgroundThread | None:
+        return self._method.background if self.local else None
+
+    # -- a training step -------------------------------------------------------------------------
 
     def begin(self) -> None:
         if self.local and not self._has_snapshot:
-            self._call(self._method.snapshot)
+            with self._on_exact_weights():
+                self._method.snapshot()
             self._has_snapshot = True
 
     def update(self, step: Step, closure: Closure, unscale: Callable[[], bool]) -> Any:
@@ -151,27 +161,98 @@ class LocalRounds(Rounds):
         if self.settings:
             self.settings.restore(after_update=True)
 
+    def step(self) -> bool:
+        self._steps += 1
+        if not self.local:
+            self._end_warm_up_if_due()
+            return True  # a step with averaged gradients is a round of its own
+        self._timer.steps += 1
+        round_ended = False
+        for event in self._method.events():
+            if event == END_ROUND:
+                round_ended = self._end_round()
+            else:
+                self._run(event)
+        return round_ended
+
+    def _run(self, event: Event) -> None:
+        needs_status = self.uneven or self._method.needs_status(event)
+        summary = self._exchange_status(event) if needs_status else None
+        with self._on_exact_weights():
+            self._method.run(event, summary)
+        self._timer.end_event()
+
+    def _end_round(self) -> bool:
+        """Return False if other ranks have ended their loop, and wait until this rank has too."""
+        if self.uneven and self._exchange_status(END_ROUND).partly_finished:
+            return False
+        self._tools.buffers.synchronize()  # the new parameters invalidate every autograd graph
+        return True
+
+    def _on_exact_weights(self) -> AbstractContextManager[None]:
+        return on_master_weights(self._tools) if self._method.writes_weights else nullcontext()
+
     def pop_steps(self) -> int:
         return self._background.pop_steps() if self._background else 0
 
-    def step(self) -> bool:
-        """Count the step, and run the events that are due; return whether a round ended."""
-        self._steps += 1
-        if not self.local:
-            if self._is_switch_due():
-                self._set_local(True)
-                if self._background is not None:
-                    self._background.steps = 1
-            return True  # a step with averaged gradients is a round of its own
-        self._steps_since_event += 1
-        for event in self._method.events():
-            self._run(event)
-        if not self._method.round_ended:
-            return False
-        if self.uneven and partly_finished(self._gather(END_ROUND)):
-            return False  # the others wait until this rank has also ended its loop
-        self._sync_buffers()
-        return True
+    # -- the status ------------------------------------------------------------------------------
+
+    def _exchange_status(self, event: Event) -> Summary:
+        """Announce `event`, and return the summary of all ranks. Collective."""
+        background = self._background
+        self._timer.begin_event()
+        if background is not None:
+            background.stop(done=event == IDLE)
+        summary = self._status.summarize(self._own_status(event), background is not None)
+        self._tools.loss_scale.align(summary)
+        self.checksums_differ = summary.checksums_differ
+        if summary.divided_optimizer:
+            self._coverage = StateCoverage(None)  # so that it is reported once
+            self.optimizer_is_divided = True
+        if background is not None and summary.event == END_ROUND:
+            background.start()
+        return summary
+
+    def _own_status(self, event: Event) -> RankStatus:
+        scale, growth_tracker, overflow = self._tools.loss_scale.status()
+        used, with_state = self._coverage.checksums()
+        return RankStatus(
+            event=event,
+            updated=not self._method.in_sync,
+            steps=self._steps,
+            loss=float(self._loss()),
+            step_seconds=self._timer.step_seconds,
+            exchange_seconds=self._method.exchange_seconds,
+            scale=scale,
+            growth_tracker=growth_tracker,
+            overflow=overflow,
+            checksum=self.checksum,
+            used=used,
+            with_state=with_state,
+            terms=self._method.status_terms(event),
+        )
+
+    # -- the warm-up -----------------------------------------------------------------------------
+
+    def _end_warm_up_if_due(self) -> None:
+        if self._steps < self._start or not self.may_switch:
+            return
+        self._set_local(True)
+        if self._background is not None:
+            self._background.steps = 1  # `pop_steps` counts this step already
+
+    def before_join(self) -> None:
+        """Begin local steps if `start` was reached within an earlier `join`."""
+        is_due = not self.local and self._steps >= self._start and self.may_switch
+        if is_due and self._method.lockstep:  # otherwise `join` would refuse them
+            self._set_local(True)
+
+    def _set_local(self, local: bool) -> None:
+        self.local = local
+        self._timer.restart()
+        self._tools.reduce_gradients(not local)
+
+    # -- a round that ends early -----------------------------------------------------------------
 
     def finish(self) -> None:
         if self.settings:  # under DDP, no hook runs after a step that raised
@@ -182,21 +263,10 @@ class LocalRounds(Rounds):
         if not self._may_be_within_round():
             self._leave_round()
             return
-        summary = self._gather(FINISH)
-        while partly_finished(summary):
-            summary = self._gather(FINISH)
+        summary = self._exchange_status(FINISH)
+        while summary.partly_finished:
+            summary = self._exchange_status(FINISH)
         self._finish(summary)
-
-    def before_join(self) -> None:
-        """Begin local steps if `start` was reached within an earlier `join`."""
-        if self.local or not self._is_switch_due():
-            return
-        if self._method.lockstep:  # otherwise `join` would refuse them
-            self._set_local(True)
-
-    def _is_switch_due(self) -> bool:
-        """Return whether the `start` steps with averaged gradients are over, outside a `join`."""
-        return self._steps >= self._start and self.may_switch
 
     def _may_be_within_round(self) -> bool:
         """Return whether any rank may have local steps or exchanges that are not synchronized."""
@@ -206,7 +276,22 @@ class LocalRounds(Rounds):
             return True  # this rank's state says nothing about the others
         return self._has_snapshot and not self._method.in_sync
 
-    @contextlib.contextmanager
+    def _finish(self, summary: Summary) -> None:
+        self._steps = summary.max_steps
+        if summary.updated:
+            with self._on_exact_weights():
+                self._method.finish(summary)
+            self._tools.buffers.synchronize()
+        self._leave_round()
+        self._timer.end_event()
+
+    def _leave_round(self) -> None:
+        self._method.gather_state()
+        self._has_snapshot = False  # what the program does to the model next is not a local step
+
+    # -- ranks with different numbers of batches -------------------------------------------------
+
+    @contextmanager
     def join(self, end_round: Callable[[], object]) -> Iterator[None]:
         if not self._method.lockstep:
             raise UsageError(
@@ -217,95 +302,70 @@ class LocalRounds(Rounds):
         try:
             yield
             if self.local:
-                self.begin()
-                self._shadow(end_round)
+                self._follow_others(end_round)
         finally:
             self._joining = False
+
+    def _follow_others(self, end_round: Callable[[], object]) -> None:
+        """Take part in the other ranks' events without training, until all are out of batches."""
+        self.begin()
+        while (summary := self._exchange_status(IDLE)).event != IDLE:
+            if summary.partly_finished:
+                continue
+            if summary.event == FINISH:
+                self._finish(summary)
+                self.begin()
+            elif summary.event == END_ROUND:
+                self._tools.buffers.synchronize()
+                end_round()
+            else:
+                with self._on_exact_weights():
+                    self._method.run(summary.event, summary)
+        self._finish(summary)
+
+    # -- saving and loading ----------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
         return {"steps": self._steps, "way": self._method.state_dict()}
 
     def load(self, state: dict[str, Any]) -> None:
-        self._steps, self._has_snapshot = state.get("steps", self._steps), False
+        self._steps = state.get("steps", self._steps)
+        self._has_snapshot = False
         self._method.load_state_dict(state.get("way", {}))
-        if self.local != (self._steps >= self._start):
-            self._extended_timeout.close()
-            self._set_local(not self.local)
+        is_after_warm_up = self._steps >= self._start
+        if self.local != is_after_warm_up:
+            self._timer.restore_timeout()
+            self._set_local(is_after_warm_up)
 
-    def _set_local(self, local: bool) -> None:
-        self.local = local
-        self._steps_since_event, self._event_time = 0, time.perf_counter()
-        self._tools.reduce_gradients(not local)
 
-    def _call(self, function: Callable[..., None], *args: object) -> None:
-        with on_master_weights(self._tools) if self._method.writes_weights else nullcontext():
-            function(*args)
+class _StepTimer:
+    """Times the local steps between two events, and extends the timeout where they take long."""
 
-    def _run(self, event: int) -> None:
-        gather = self.uneven or self._method.needs_status(event)
-        self._call(self._method.run, event, self._gather(event) if gather else None)
-        self._check_round_time()
+    def __init__(self, tools: Tools) -> None:
+        self.step_seconds = 0.0  # the mean before the last status
+        self._comm = tools.comm
+        self._extended_timeout = tools.cleanup.enter_context(ExitStack())
+        self.restart()
 
-    def _gather(self, event: int) -> Summary:
-        """Announce `event`, and return the summary of all ranks. Collective."""
-        method, background = self._method, self._background
+    def restart(self) -> None:
+        self.steps = 0
+        self._start = time.perf_counter()
+
+    def restore_timeout(self) -> None:
         self._extended_timeout.close()
-        if self._steps_since_event:
-            self._step_seconds = (time.perf_counter() - self._event_time) / self._steps_since_event
-        if background is not None:
-            background.stop(done=event == IDLE)
-        progress = event, event != IDLE, not method.in_sync, self._steps, float(self._loss())
-        timing = self._step_seconds, method.exchange_seconds
-        checksums = self.checksum, *self._coverage.checksums()
-        own = RankStatus(*progress, *timing, *self._loss_scale.status(), *checksums)
-        own = own._replace(terms=method.status_terms(event))
-        summary = self._status.summarize(own, background is not None)
-        self._loss_scale.align(summary)
-        self.checksums_differ = summary.checksums_differ
-        if summary.divided_optimizer:
-            self._coverage = StateCoverage(None)
-            self.optimizer_is_divided = True
-        if background is not None and next_event(summary) == END_ROUND:
-            background.start()
-        return summary
 
-    def _check_round_time(self) -> None:
-        seconds, comm = self._steps_since_event * self._step_seconds, self._tools.comm
-        if seconds > LONG_ROUND * comm.timeout:  # a late rank is then not a failed rank
-            self._extended_timeout.enter_context(comm.announce("a round of local steps"))
+    def begin_event(self) -> None:
+        self.restore_timeout()
+        if self.steps:
+            self.step_seconds = (time.perf_counter() - self._start) / self.steps
+
+    def end_event(self) -> None:
+        seconds = self.steps * self.step_seconds
+        if seconds > LONG_ROUND * self._comm.timeout:  # a late rank is then not a failed rank
+            self._extended_timeout.enter_context(self._comm.announce("a round of local steps"))
         if seconds > NOTICE_SECONDS:
             logger.info("a round of local steps takes %.0f s; a stop waits for its end", seconds)
-        self._steps_since_event, self._event_time = 0, time.perf_counter()
-
-    def _finish(self, summary: Summary) -> None:
-        self._steps = summary.max_steps
-        if summary.updated:
-            self._call(self._method.finish, summary)
-            self._sync_buffers()
-        self._leave_round()
-        self._check_round_time()
-
-    def _leave_round(self) -> None:
-        self._method.gather_state()
-        self._has_snapshot = False  # what the program does to the model next is not a local step
-
-    def _sync_buffers(self) -> None:
-        self._tools.buffers.synchronize()  # the new parameters invalidate every autograd graph
-
-    def _shadow(self, control: Callable[[], object]) -> None:
-        """Take part in the other ranks' events without training, until all are out of batches."""
-        while (event := next_event(summary := self._gather(IDLE))) != IDLE:
-            if partly_finished(summary):
-                continue
-            if event == FINISH:
-                self._finish(summary)
-                self.begin()
-            elif event == END_ROUND:
-                self._sync_buffers()
-                control()
-            else:
-                self._call(self._method.run, event, summary)
-        self._finish(summary)
+        self.restart()
 
 
 class UnsyncedWarning:

@@ -8,14 +8,8 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.decentralized import topology
-from mpitrain.synchronizers.local_steps.rank_status import (
-    EXCHANGE,
-    FINISH,
-    IDLE,
-    RankStatus,
-    StatusExchange,
-    Summary,
-)
+from mpitrain.synchronizers.local_steps.events import FINISH, IDLE, SEND, Event
+from mpitrain.synchronizers.local_steps.rank_status import RankStatus, StatusExchange, Summary
 
 
 def summaries(statuses):
@@ -27,18 +21,19 @@ def summaries(statuses):
 
 
 def test_the_summary_of_a_round_in_numbers():
+    event = Event("apply", fragment=3)
     statuses = [
-        RankStatus(IDLE, 0, 0, 4, 3.0, 0.5, 7.0),
-        RankStatus(EXCHANGE, 1, 1, 9, 1.0, 2.0, 3.0, 64.0, 5, 1),
-        RankStatus(EXCHANGE, 1, 1, 9, 2.0, 1.0, 4.0, 32.0, 6, 0),
+        RankStatus(IDLE, False, 4, 3.0, 0.5, 7.0),
+        RankStatus(event, True, 9, 1.0, 2.0, 3.0, 64.0, 5, 1),
+        RankStatus(event, True, 9, 2.0, 1.0, 4.0, 32.0, 6, 0),
     ]
-    shared = (EXCHANGE, EXCHANGE), 2, 2.0, 4, 9, 1, 2.0, 3.0, 32.0, 5, True
+    shared = event, False, 2, 2.0, 4, 9, 1, 2.0, 3.0, 32.0, 5, True
     assert summaries(statuses) == [Summary(own, *shared) for own in statuses]
 
 
 def test_ranks_at_different_events_are_named():
     with pytest.raises(UsageError, match=r"ranks \[1, 4\] are at different points.*save_state"):
-        summaries([RankStatus(event) for event in (IDLE, EXCHANGE, EXCHANGE, FINISH, FINISH)])
+        summaries([RankStatus(event) for event in (IDLE, SEND, SEND, FINISH, FINISH)])
 
 
 @pytest.mark.parametrize("synchronizer", [mt.ASP(servers=1), mt.Backup()], ids=repr)
