@@ -6,7 +6,7 @@ The methods that users name lie beside this file. They must stay: torch.load(wei
 knows a class by its module. `protocol` and `rounds` are their interface to the optimizer.
 The machinery is in folders:
 
-    local_steps/     the machinery of rounds; begin at `averaging`
+    local_steps/     the machinery of rounds; begin at `local_base`
     divided/         divides their state among the ranks of a node
     inner/           keeps the wrapped optimizer, schedulers and GradScaler right meanwhile
     asynchronous/    the machinery of ASP, Backup, Stale, SSP and LASG
@@ -24,9 +24,12 @@ from mpitrain.synchronizers.gossip import Gossip
 from mpitrain.synchronizers.lasg import LASG
 from mpitrain.synchronizers.lean_diloco import LeanDiLoCo
 from mpitrain.synchronizers.local_sgd import LocalSGD
+from mpitrain.synchronizers.local_steps.events import END_ROUND, SEND
+from mpitrain.synchronizers.local_steps.local_base import LocalMethod, LocalRounds
 from mpitrain.synchronizers.majority_vote import MajorityVote
 from mpitrain.synchronizers.one_bit_adam import OneBitAdam
 from mpitrain.synchronizers.one_bit_diloco import OneBitDiLoCo
+from mpitrain.synchronizers.parameter_state import ParameterState
 from mpitrain.synchronizers.protocol import traits_of
 from mpitrain.synchronizers.sparse_loco import SparseLoCo
 from mpitrain.synchronizers.ssp import SSP
@@ -39,7 +42,9 @@ TABLE = {"bsp": None, "local_sgd": LocalSGD, "diloco": DiLoCo, "cocod": CoCoD,
 
 __all__ = ["ASP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", "Gossip",
            "LeanDiLoCo", "LocalSGD", "MajorityVote", "OneBitAdam", "OneBitDiLoCo", "SparseLoCo",
-           "Stale", "made", "traits_of"]
+           "Stale", "made", "traits_of",
+           # for a synchronizer of your own
+           "END_ROUND", "SEND", "LocalMethod", "LocalRounds", "ParameterState"]
 
 
 def made(option):

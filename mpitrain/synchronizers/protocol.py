@@ -16,7 +16,8 @@ CompressorOption = Compressor | ByName | None  # the `compressor` argument, once
 class Synchronizer(Protocol):
     """The options of a method, as a frozen value. For optional members see `SynchronizerTraits`.
 
-    If the optimizer keeps master weights, a synchronizer of your own must update them too.
+    docs/local-sgd.md has a complete example. Rounds that write to the weights without a
+    `LocalMethod` must also update the master weights, if the optimizer keeps any.
     """
 
     def rounds(self, tools: Tools, /) -> Rounds:
@@ -52,7 +53,8 @@ class SynchronizerTraits(Traits):
     # All phases of an exchange are to run during one step; see `Pipeline.continue_in_background`.
     background_exchange = Trait(False)
     start = Trait(0)  # initial steps that average gradients
-    # The kinds of its per-parameter checkpoint state. "moves" are the residuals of the deltas.
+    # The kinds of per-parameter checkpoint state that it uses, beside those that its rounds
+    # register at once. "moves" are the residuals of the deltas.
     state_kinds = Trait[Sequence[str]](("moves",))
     # A save clears the residuals of the deltas, and leaves state divided as with `keep_divided`.
     lean_state = Trait(False)

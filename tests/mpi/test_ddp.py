@@ -19,6 +19,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from manual_pull import Pull, pulled
 from patience import until
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
@@ -576,6 +577,19 @@ def test_dgc_with_the_momentum_of_adam_is_refused(gloo):
     model, _ = make(gloo)
     with pytest.raises(mt.errors.UsageError, match="counts twice"):
         mt.register_compression(model, "dgc", optimizer=torch.optim.AdamW(model.parameters()))
+
+
+def test_the_manuals_synchronizer_resumes_with_its_state(gloo):
+    model, optimizer = make(gloo, momentum=0)
+    state = mt.register_synchronizer(model, optimizer, Pull())
+    train(model, optimizer, range(8))
+    saved = copy.deepcopy(state.full_state_dict())
+
+    model, optimizer = make(gloo, copy.deepcopy(model.module), momentum=0)
+    mt.register_synchronizer(model, optimizer, Pull()).load_state_dict(saved)
+    train(model, optimizer, range(8, 12))
+    expected = pulled(network(), loss_of, sizes=[dist.get_world_size()] * 3, lr=0.3)
+    torch.testing.assert_close(values(model), expected)
 
 
 @dataclass(frozen=True)

@@ -192,6 +192,13 @@ def test_the_bytes_of_rounds_and_saves_follow_from_their_formats(manual):
     assert lean["save"] == pytest.approx(model / 4, rel=0.05)  # half of a bfloat16 moment
 
 
+def test_the_own_synchronizer_resumes_exactly(manual):
+    page = manual.follow("local-sgd.md")
+    resumed = manual.run(program("local-sgd.md", "train_pull.py"), page.folder)
+    assert resumed.output == page.runs[-1].output
+    assert torch.equal(resumed.weights[0], page.runs[-1].weights[1])
+
+
 def test_stale_is_plain_sgd_with_the_gradients_of_the_step_before(manual):
     model, in_flight = new_model(), None
     for pair in batches(60):

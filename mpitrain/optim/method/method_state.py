@@ -416,6 +416,8 @@ class MethodState:
         if kind == "gradients":
             is_compressed = self._transport.residuals is not None
             return is_compressed and (traits.sends_gradients or not self._rounds.local)
+        if kind not in RESIDUALS and kind in dict(self.parts):
+            return True
         sends_deltas = self._rounds.has_local_steps and not traits.sends_gradients
         return sends_deltas and kind in traits.state_kinds
 
