@@ -280,10 +280,7 @@ class Member:
             seconds=round(self.seconds["merge"], 3),
             final=listing.finishing,
         )
-        record = verdict._asdict()
-        if not verdict.final:
-            del record["final"]  # jobs of an earlier release may still run
-        store.propose(f"verdicts/{self.round}", record, self.round)
+        store.propose(f"verdicts/{self.round}", verdict._asdict(), self.round)
 
     def _write_mean(self, jobs: Sequence[str]) -> dict[str, Any]:
         """Return the work of the jobs that count. Raises BadDelta."""

@@ -374,7 +374,7 @@ def finish_and_check(world):
     assert verdicts[: len(earlier)] == earlier
     for number, verdict in enumerate(verdicts, 1):
         learned += [batch for work in verdict["counted"].values() for batch in work["ranges"]]
-        is_last = verdict["samples"] >= world.total or "final" in verdict
+        is_last = verdict["samples"] >= world.total or verdict["final"]
         assert is_last == (number == len(verdicts))
         assert number not in world.weights or world.weights[number][1:] == learned
         world.seen.update(verdict["left_out"].values())
