@@ -12,6 +12,7 @@ The files form layers. None imports from a layer above its own, and there is no 
 
     buckets       selection         which parameter gets which compressor
                   error_feedback    the residuals, and other state between steps
+                  narrow_residuals  stores the residuals of deltas in 8 bits
                   hierarchical      compresses between nodes only
     compressors   cast, quantizers, top_k, ...    each names its exchange, as `talk`
     exchange      exchange          the collectives that average encoded values, as generators

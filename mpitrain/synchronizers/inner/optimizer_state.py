@@ -265,10 +265,10 @@ def sync_schedulers(tools: Tools, summary: Summary) -> None:
     """Copy the scheduler state of the rank with the most steps to the others. Collective."""
     if summary.min_steps == summary.max_steps:
         return
-    comm, companions, leader = tools.comm, tools.scheduler_sync, summary.leader
-    state: Any = comm.broadcast_object(companions.state() if comm.rank == leader else None, leader)
+    comm, schedulers, leader = tools.comm, tools.scheduler_sync, summary.leader
+    state: Any = comm.broadcast_object(schedulers.state() if comm.rank == leader else None, leader)
     if summary.own.steps < summary.max_steps:
-        companions.load(*state)
+        schedulers.load(*state)
 
 
 def _numbers(value: object) -> tuple[float, ...]:

@@ -7,6 +7,5 @@ Its modules:
     shared_moments   evens out Adam's second moments by rows and columns
     settings         the optimizer's converted settings, and the outer gain that fits them
     update           the outer step
-    residuals        stores them in 8 bits
     saves            evaluations and saves, with `one_bit_mean`, `owned_moments` and `batches`
 """

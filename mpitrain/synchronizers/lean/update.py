@@ -9,10 +9,10 @@ converge within a round would oscillate.
 """
 
 from mpitrain.compressors.error_feedback import needs_residual_memory
+from mpitrain.compressors.narrow_residuals import NarrowResiduals
 from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.diloco import DiLoCo
 from mpitrain.synchronizers.lean.noise import NoiseEstimate
-from mpitrain.synchronizers.lean.residuals import NarrowResiduals
 from mpitrain.synchronizers.lean.settings import OUTER_MOMENTUM, UNCONVERTED_GAIN, LeanSettings
 from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.replica import Replica, launch

@@ -15,7 +15,6 @@ from mpitrain.compressors.error_feedback import (
     has_feedback,
 )
 from mpitrain.compressors.int8_blocks import Int8Blocks
-from mpitrain.gradients.arena import flat_view
 
 
 class NarrowResiduals(ResidualBuffer):
@@ -65,7 +64,7 @@ class NarrowResiduals(ResidualBuffer):
             if index in loaded and loaded[index].shape == slot.view.shape:
                 view = self._decode(slot)
                 self._write(index, view, loaded.pop(index))
-                self._blocks[index].store(flat_view(view))
+                self._blocks[index].store(view.as_strided((count,), (1,)))
 
     def _read_all(self, device: str | None = None) -> dict[int, Tensor]:
         slots = self._narrow_slots()
