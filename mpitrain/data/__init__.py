@@ -100,7 +100,7 @@ class Sampler(torch.utils.data.Sampler):
     # Class-level defaults, since pickles of earlier versions lack these attributes.
     _weights = None     # the distribution of the draws, or None for a permutation
     _chunks = None      # the ChunkShuffle, or None for a full shuffle
-    _positions = None   # see `_reading`
+    _positions = None   # see `reading_at`
     _explicit = False   # whether the position is `_marked`; all below is for the fallback
     _pending = False    # whether a loop without a batch comes first, to end an epoch
     _numbers = False    # whether the program has asked which epoch is to come
@@ -293,7 +293,7 @@ class Sampler(torch.utils.data.Sampler):
                 "evaluates. Give it drop_last=True if it also serves training")
 
     @contextmanager
-    def _reading(self, positions):
+    def reading_at(self, positions):
         """Let a loop that starts in the block read batches at `positions`, counted over epochs."""
         self._positions = positions
         try:

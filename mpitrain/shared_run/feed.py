@@ -35,7 +35,7 @@ class Feed:
     def __next__(self) -> tuple[Range, Any]:
         item = next(self._items, _END)
         if item is _END and len(self._unread) == len(self.claimed):
-            with self._sampler._reading(_positions(self._unread, self._sampler.global_batch)):
+            with self._sampler.reading_at(_positions(self._unread, self._sampler.global_batch)):
                 self._items = iter(self._loader)
                 item = next(self._items, _END)
         if item is _END or len(self._unread) == len(self.claimed):
