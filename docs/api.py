@@ -46,14 +46,18 @@ SECTIONS = {  # names below `mpitrain`
     "GTopK RandomK Threshold DGC ScaleCom PowerSGD compressors.exchange.two_step",
     "Synchronizers": "LeanDiLoCo OneBitDiLoCo LocalSGD DiLoCo SparseLoCo CoCoD EASGD Gossip "
     "Stale SSP Backup ASP MajorityVote OneBitAdam LASG",
+    "Your own synchronizer": "synchronizers.LocalMethod synchronizers.Event "
+    "synchronizers.LocalRounds synchronizers.ParameterState",
     "Errors": "allow errors",
 }
 RETURNED = {"Communicator", "Work", "Bound", "Traffic", "DDPState", "FSDPState"}  # not constructed
 BASE_OF_STATES = "optim.hooks.registered.RegisteredState"  # it defines their members
+SUBCLASSED = {"LocalMethod"}
+HANDED_OVER = {"Event", "LocalRounds", "ParameterState"}  # a program calls none of their methods
 INTERNAL = re.compile(  # members that only mpitrain calls
     "_(?!_call__).*|chosen|coordinator|fail|gradients|lane|note_step|retire|check_state_dict"
     "|follow|follow_scheduler|exchange|forward|listen|.*communication_state"
-    "|duplicate|subgroup|thread_safe"
+    "|attach|reading_at|duplicate|subgroup|thread_safe"
     "|of|(begin|end|abort)_training|should_(stop|save)|is_stop_requested|expect_exit|resumed"
 )
 Definition = ast.Module | ast.ClassDef | ast.FunctionDef
@@ -84,6 +88,8 @@ def members(path: str) -> dict[str, Definition]:
     node = find(re.sub("DDPState|FSDPState", BASE_OF_STATES, path))
     if isinstance(node, ast.FunctionDef) or is_dataclass(node) or path.endswith("Strategy"):
         return {}
+    if path.rpartition(".")[2] in HANDED_OVER:
+        return {}
     defined = [x for x in node.body if isinstance(x, ast.ClassDef | ast.FunctionDef)]
     return {x.name: x for x in defined if ast.get_docstring(x) and not INTERNAL.fullmatch(x.name)}
 
@@ -107,10 +113,12 @@ def signature(node: Definition) -> str:
             if isinstance(argument, ast.arg):
                 argument.annotation = None
         return f"({ast.unparse(arguments)})"
-    if is_dataclass(node):
+    if is_dataclass(node) or "NamedTuple" in map(ast.unparse, node.bases):
         fields = [ast.unparse(x) for x in node.body if isinstance(x, ast.AnnAssign)]
         fields = [x for x in fields if "ClassVar" not in x and "init=False" not in x]
-        text = ", ".join(re.sub(":.*? = ", "=", x) for x in fields)
+        text = ", ".join(
+            re.sub(":.*? = ", "=", x) if " = " in x else x.partition(":")[0] for x in fields
+        )
         return re.sub(r"field\(default=([^,]*),.*?\)", r"\1", f"({text})")
     methods = (x for x in node.body if isinstance(x, ast.FunctionDef))
     return next((signature(x) for x in methods if x.name == "__init__"), "")

@@ -24,7 +24,7 @@ from mpitrain.synchronizers.gossip import Gossip
 from mpitrain.synchronizers.lasg import LASG
 from mpitrain.synchronizers.lean_diloco import LeanDiLoCo
 from mpitrain.synchronizers.local_sgd import LocalSGD
-from mpitrain.synchronizers.local_steps.events import END_ROUND, SEND
+from mpitrain.synchronizers.local_steps.events import Event
 from mpitrain.synchronizers.local_steps.local_base import LocalMethod, LocalRounds
 from mpitrain.synchronizers.majority_vote import MajorityVote
 from mpitrain.synchronizers.one_bit_adam import OneBitAdam
@@ -44,7 +44,7 @@ __all__ = ["ASP", "EASGD", "LASG", "SSP", "TABLE", "Backup", "CoCoD", "DiLoCo", 
            "LeanDiLoCo", "LocalSGD", "MajorityVote", "OneBitAdam", "OneBitDiLoCo", "SparseLoCo",
            "Stale", "made", "traits_of",
            # for a synchronizer of your own
-           "END_ROUND", "SEND", "LocalMethod", "LocalRounds", "ParameterState"]
+           "Event", "LocalMethod", "LocalRounds", "ParameterState"]
 
 
 def made(option):

@@ -48,12 +48,13 @@ def test_every_public_name_and_whatever_a_guide_imports_has_an_entry():
 @pytest.mark.parametrize("entry", IMPORTED)
 def test_every_argument_is_listed_and_explained(entry):
     value = pkgutil.resolve_name(entry)
-    if value.__name__ not in API.RETURNED:
+    if value.__name__ not in API.RETURNED | API.SUBCLASSED:
         listed = ast.parse(f"def f{API.signature(API.find(entry))}: ...")
         names = {node.arg for node in ast.walk(listed) if isinstance(node, ast.arg)}
         assert names == set(inspect.signature(value).parameters)
         assert unexplained(value) == []
-    if inspect.isclass(value) and not API.is_dataclass(API.find(entry)):
+    has_methods = inspect.isclass(value) and value.__name__ not in API.HANDED_OVER
+    if has_methods and not API.is_dataclass(API.find(entry)):
         for name, member in vars(value).items():
             if inspect.isroutine(member) and not API.INTERNAL.fullmatch(name):
                 # The first instance of an optimizer puts its inherited `step` into its class.

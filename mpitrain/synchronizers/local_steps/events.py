@@ -20,8 +20,16 @@ _NAMES: tuple[EventName, ...] = get_args(EventName)
 
 
 class Event(NamedTuple):
+    """What the ranks do together after a local step.
+
+    Args:
+        name: "send" launches an exchange, and "apply" applies a delayed one. "end_round" lets a
+            request to save or stop take effect. `EventName` lists the others.
+        fragment: Which part of the parameters, if a method sends them in several.
+    """
+
     name: EventName
-    fragment: int = 0  # of the parameters, if a method sends them in several
+    fragment: int = 0
 
     def encode(self) -> int:
         """Return a number for an all-reduce. `LocalRounds`' own events have the lowest."""

@@ -7,7 +7,7 @@
     step      the method yields the `events` that are due. For each of them,
                 the ranks exchange their status, which also aligns their GradScalers,
                 and the method `run`s the event.
-              At END_ROUND the model's buffers are made equal.
+              At "end_round" the model's buffers are made equal.
 
 `synchronize()` and a save call `finish`, which ends the round early. Within `join`, a rank that is
 out of batches learns each event from the status, and runs it too.
@@ -43,7 +43,12 @@ logger = get_logger(__name__)
 
 
 class LocalMethod(ABC):
-    """The part of the rounds that differs between synchronizers."""
+    """The base class for the part of the rounds that differs between synchronizers.
+
+    A subclass sets `in_sync` to False in `events`, and to True once the replicas are equal. It sets
+    `writes_weights` if it changes them. Its methods get the `event` that is due, and the `summary`
+    of the ranks' status, such as the number that have trained in this round.
+    """
 
     in_sync = True  # all ranks have the same model, and nothing is in flight; the method sets it
     replicas_equal = False  # they have the same model even while something is in flight
@@ -62,12 +67,12 @@ class LocalMethod(ABC):
         """Record the parameters, which are equal on all ranks, before the first local step."""
 
     def update(self, step: Step, closure: Closure) -> Any:
-        """Update the parameters, and return the result of the optimizer's step(). Local."""
+        """Update the parameters, and return the result of step(closure). Local."""
         return step(closure)
 
     @abstractmethod
     def events(self) -> Iterable[Event]:
-        """Yield the events that are due after a step, and last END_ROUND if it ends a round.
+        """Yield the events that are due after a step, and last "end_round" if it ends a round.
 
         Each is run before the next is yielded. A rank that is out of batches only runs them.
         """
@@ -96,11 +101,18 @@ class LocalMethod(ABC):
 
     @abstractmethod
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume with other parameters, and discard what is in flight. `state` may be empty."""
+        """Resume from `state`, which is empty if the method is new; discard what is in flight."""
 
 
 class LocalRounds(Rounds):
-    """Averages gradients for `start` steps, then follows `method`. `loss` is as in `LocalSGD`."""
+    """The rounds of a synchronizer with local steps, for its `rounds(tools)` to return.
+
+    Args:
+        tools: The argument of `rounds`.
+        method: Says what is due after each local step, and runs it.
+        start: Steps with averaged gradients, before the first local step.
+        loss: Returns the latest loss, whose mean over the ranks is `Summary.loss`.
+    """
 
     has_local_steps = True
     owns_buffers = True
