@@ -39,10 +39,12 @@ class SettingVerdict(enum.IntEnum):
 class Refused(enum.Enum):
     """Whether a finished run refuses a change, because its model is not what the program trains."""
 
-    # Older pickles of a Lightning strategy hold the numbers 0 to 3.
     NEVER = 0
     IF_FLOAT = 2  # among a program's own values, those are rates, weights or thresholds
     ALWAYS = 3
+    # Older pickles of a Lightning strategy hold the numbers 0 to 3 or, by Python's version, names.
+    IF_NAMED = NEVER
+    IN_SWEEP = IF_FLOAT
 
     @classmethod
     def _missing_(cls, value: object) -> Refused | None:
@@ -56,6 +58,7 @@ class OnResume(enum.Enum):
     REAPPLIED = enum.auto()  # the load overrides it, and `apply_edits` undoes that
     MIXES = enum.auto()  # refused, unless a checkpoint is named: it is other data or another model
     REFUSED = enum.auto()  # unless the program has named a checkpoint of another directory
+    OVERRIDDEN = 2  # REAPPLIED, as older pickles of a Lightning strategy name it
 
 
 class Policy(NamedTuple):

@@ -5,7 +5,12 @@ each other relatively, and Lightning only through that file.
 """
 
 try:
-    from mpitrain.lightning.strategy import MPITrainStrategy, last_checkpoint
+    from mpitrain.lightning.strategy import (  # noqa: F401
+        MPITrainStrategy,
+        _AfterCallbacks,  # pickled strategies of 0.3.0 name these two here
+        _BeforeCallbacks,
+        last_checkpoint,
+    )
 except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] != "lightning":
         raise

@@ -23,7 +23,8 @@ def on(backend, names):
 
 
 CASES = on("gloo", "plain methods") + on("mpitrain", NAMES)
-CASES += on("mpitrain", "released released_record released_diverged generated_programs")
+CASES += on("mpitrain", "released released_names released_record released_diverged")
+CASES += on("mpitrain", "generated_programs")
 
 
 def start(command, environ, out, cases):

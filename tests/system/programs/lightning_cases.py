@@ -9,6 +9,7 @@ import logging
 import math
 import os
 import pickle
+import pkgutil
 import random
 import re
 import shutil
@@ -1138,6 +1139,21 @@ def released():
     path = Path(__file__).parents[2] / "pure" / "released" / "lightning-897b5fa.ckpt"
     whole = fit("released whole", Module(0.2), DILOCO, callbacks=[SaveAt(3)])
     assert_close(fit("released", Module(0.2), DILOCO, ckpt_path=path).model, whole.model)
+
+
+def released_names():
+    """A strategy that 0.3.0, 0.4.0 or 0.5.0 has pickled after a `fit` names these."""
+    names = {
+        "lightning": "_BeforeCallbacks _AfterCallbacks",
+        "lightning.strategy": "_BeforeCallbacks _AfterCallbacks",
+        "lightning.loading": "launch",
+        "lightning.position": "LoopPosition _LoopStage",
+        "checkpoint.experiment": "Experiment Policy Refused.IF_NAMED Refused.IN_SWEEP "
+        "OnResume.OVERRIDDEN",
+    }
+    for module, words in names.items():
+        for name in words.split():
+            pkgutil.resolve_name(f"mpitrain.{module}:{name}")
 
 
 def released_record():
