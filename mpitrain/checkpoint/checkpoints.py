@@ -565,8 +565,7 @@ class Checkpoints:
         """
         _check_load_options(keep_settings, step, required)
         parts = self._begin_call(Parts.of(model, optimizer, scheduler, scaler, data, extra, state))
-        with self._keeping_sound_snapshot():
-            self._wait_for_background()
+        self.wait()
         return self._load(parts, step, verify, keep_settings, required)
 
     def _load(
@@ -644,7 +643,18 @@ class Checkpoints:
         if self._comm.rank == 0:
             self._lineage.note_load(found, parts, named_step, self._comm.size)
 
-    # -- closing ---------------------------------------------------------------------------------
+    # -- waiting and closing ---------------------------------------------------------------------
+
+    def wait(self) -> None:
+        """Wait for a background save and the removal of old checkpoints.
+
+        The next `save`, `load` or `close` does that too.
+
+        Raises:
+            SaveFailed: If that save has failed; `Diverged` if its state holds NaN.
+        """
+        with self._keeping_sound_snapshot():
+            self._wait_for_background()
 
     @handled.noting
     def close(self) -> None:

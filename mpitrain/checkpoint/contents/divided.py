@@ -1,4 +1,4 @@
-"""Saves and loads the state that a node's ranks divide; `utils.pieces` has the protocol.
+"""Saves and loads the state that a node's ranks divide; see `utils.pieces`.
 
 `writing.gather` joins the pieces. An optimizer in `state` is saved for each rank, so it gives whole
 tensors.

@@ -158,8 +158,8 @@ class Own:
 
     def tidy(self):
         """Return when what the last way has replaced is gone."""
-        self.shared._finish()
-        self.shards._finish()
+        self.shared.wait()
+        self.shards.wait()
         if self.replaced and self.comm.rank == 0:
             files.remove(self.replaced)
         self.replaced = None

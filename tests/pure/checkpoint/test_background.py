@@ -126,7 +126,7 @@ def test_a_failure_in_the_background_is_raised_by_the_next_save_on_all_ranks(tmp
     def program(comm):
         checkpoints = Checkpoints(tmp_path / "here", comm=comm)
         checkpoints.save(1, model=model(1.0), blocking=False)
-        checkpoints._wait_for_background()
+        checkpoints.wait()
         checkpoints._background._process.send_signal(signal.SIGSTOP)
         comm.barrier()
         checkpoints.save(2, model=model(2.0), blocking=False)
@@ -152,7 +152,7 @@ def kill_writer_before(rank_to_kill, act):
     def program(comm, path):
         checkpoints = Checkpoints(path, comm=comm)
         checkpoints.save(1, model=model(1.0), blocking=False)
-        checkpoints._wait_for_background()
+        checkpoints.wait()
         if comm.rank == rank_to_kill:
             checkpoints._background._process.send_signal(signal.SIGSTOP)
         comm.barrier()
@@ -219,7 +219,7 @@ def test_waiting_for_an_earlier_save_is_counted(tmp_path):
     def program(comm):
         checkpoints = Checkpoints(tmp_path, comm=comm)
         checkpoints.save(1, model=model(1.0), blocking=False)
-        checkpoints._wait_for_background()
+        checkpoints.wait()
         background = checkpoints._background
         background._process.send_signal(signal.SIGSTOP)
         checkpoints.save(2, model=model(1.0), blocking=False)
@@ -295,7 +295,7 @@ sys.path[:0] = {path!r}
 from mpitrain.checkpoint import Checkpoints
 checkpoints = Checkpoints({directory!r})
 checkpoints.save(1, model=torch.nn.Linear(3, 3), blocking=False)
-checkpoints._wait_for_background()
+checkpoints.wait()
 process = checkpoints._background._process
 told = open(f"/proc/{{process.pid}}/environ").read()
 assert "MPITRAIN_LAUNCH" not in told and "OMPI_" not in told, told
