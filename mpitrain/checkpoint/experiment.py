@@ -1,6 +1,6 @@
 """Judges for both adapters whether a checkpoint is of this experiment.
 
-An `Experiment` collects the settings of this start in a `settings.Record`. A checkpoint stores
+An `Experiment` collects the settings of this start in a `SettingsRecord`. A checkpoint stores
 {"values": {name: JSON}, "ranks": their number}. That holds no sample: reading one could open a file
 that the loader's workers would then share.
 
@@ -33,12 +33,12 @@ from mpitrain.checkpoint.setting_values import (
 )
 from mpitrain.checkpoint.settings import (
     UNSET,
-    Comparison,
     Difference,
     OnResume,
     Policy,
-    Record,
     Refused,
+    SettingsComparison,
+    SettingsRecord,
     summarize,
 )
 from mpitrain.errors import Mismatch, UsageError
@@ -66,7 +66,7 @@ class Experiment:
     """The settings of this start. `name` is the program's `experiment`. Local."""
 
     def __init__(self, name: Any, model: torch.nn.Module, ranks: int) -> None:
-        self._settings = Record()
+        self._settings = SettingsRecord()
         self.record: dict[str, Any] = {"values": self._settings.values, "ranks": ranks}
         self.add({"experiment": check_name(name)}, Refused.ALWAYS, OnResume.REFUSED)
         trains = bytes(param.requires_grad for param in model.parameters())
@@ -154,7 +154,7 @@ class Experiment:
         """Return how the program's optimizers and schedulers differ from the record `saved`."""
         return [str(edit) for edit in _select(self._compare(saved).changed, OnResume.REAPPLIED)]
 
-    def _compare(self, saved: Any) -> Comparison:
+    def _compare(self, saved: Any) -> SettingsComparison:
         """Compare with the record of any release, or with None."""
         saved = saved or {"values": {}, "ranks": None}
         recorded, settings = _recorded_values(saved), self._settings

@@ -1,7 +1,7 @@
 """Compares the settings of a program with those of an earlier start.
 
-`Checkpoints`, the framework adapters and shared runs each add their settings to a `Record`, store
-its `values`, and `compare` it with those that an earlier start has stored. A setting is what the
+`Checkpoints`, the framework adapters and shared runs each fill a `SettingsRecord`, store its
+`values`, and `compare` it with those that an earlier start has stored. A setting is what the
 program had at its start, and not what training has made of it. There are three verdicts:
 
     EQUAL    Both values are the same.
@@ -100,7 +100,7 @@ class Difference(NamedTuple):
         return f"{name} {'has changed' if DIGEST.search(values) else values}"
 
 
-class Comparison(NamedTuple):
+class SettingsComparison(NamedTuple):
     """The differences between two starts. Every other setting is equal."""
 
     changed: list[Difference]
@@ -111,7 +111,7 @@ class Comparison(NamedTuple):
         return max(verdicts, default=SettingVerdict.EQUAL)
 
 
-class Record:
+class SettingsRecord:
     """The settings of one start. `values` holds them by name, as the JSON to store."""
 
     def __init__(self) -> None:
@@ -125,7 +125,7 @@ class Record:
             self.values[name] = conceal(value, self._keys) if policy.private else value
             self._policies[name] = policy
 
-    def compare(self, recorded: Mapping[str, Any], is_resized: bool = False) -> Comparison:
+    def compare(self, recorded: Mapping[str, Any], is_resized: bool = False) -> SettingsComparison:
         """Compare each setting with the `values` of an earlier start.
 
         is_resized: Whether that was a job of another size.
@@ -135,7 +135,7 @@ class Record:
             for name in self.values
             for difference in self._compare_setting(name, recorded.get(name, NO_RECORD), is_resized)
         ]
-        return Comparison(
+        return SettingsComparison(
             changed=[each for each in found if each.verdict is SettingVerdict.CHANGED],
             unknown=[each for each in found if each.verdict is SettingVerdict.UNKNOWN],
         )

@@ -89,7 +89,7 @@ class CombinedChecksum(NamedTuple):
         self.report()
 
 
-class Hyperparameters:
+class OptionsChecksum:
     """Computes the Checksum of an optimizer's options, hashing only those that have changed."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, compare: Callable[[Any], None]) -> None:
@@ -326,7 +326,7 @@ class ConsistencyCheck:
         user_options: UserOptions,
     ) -> None:
         compare = partial(check_equal, comm=comm, remedy=f": {REMEDY}")
-        self.hyperparameters = Hyperparameters(optimizer, compare)
+        self.hyperparameters = OptionsChecksum(optimizer, compare)
         self._drift = drift
         self._user_options = user_options
         self._gradients = gradients

@@ -5,7 +5,7 @@ from typing import Any
 
 from mpitrain.checkpoint.contents.parts import Parts
 from mpitrain.checkpoint.find import Finder
-from mpitrain.checkpoint.settings import Record
+from mpitrain.checkpoint.settings import SettingsRecord
 from mpitrain.checkpoint.storage.directory import Directory
 from mpitrain.comm.alone import Alone
 from mpitrain.errors import Mismatch, UsageError
@@ -28,7 +28,9 @@ def check(store: Store, own: str | None, of_run: str | None) -> None:
         )
 
 
-def load(path: str, weights: Weights, optimizer: Any, job: Record) -> tuple[int, list[Range]]:
+def load(
+    path: str, weights: Weights, optimizer: Any, job: SettingsRecord
+) -> tuple[int, list[Range]]:
     """Load a checkpoint, or a directory's newest. Return its samples, and the data to skip."""
     path, groups = _find(path), [dict(group) for group in optimizer.param_groups]
     record, store = weights.load(path, of_other_run=True), Store(os.path.dirname(path))

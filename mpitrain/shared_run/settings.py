@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from mpitrain.checkpoint.setting_values import options_of
-from mpitrain.checkpoint.settings import Policy, Record, Refused, summarize
+from mpitrain.checkpoint.settings import Policy, Refused, SettingsRecord, summarize
 from mpitrain.data import Sampler
 from mpitrain.errors import Mismatch
 from mpitrain.shared_run.learner import Learner
@@ -22,7 +22,7 @@ FOLLOWS_BATCH = Policy(Refused.ALWAYS, scales=True)
 
 def describe_training(
     experiment: str, samples: int, learner: Learner, optimizer: Any, options: Mapping[str, Any]
-) -> Record:
+) -> SettingsRecord:
     """Return a job's settings, except those of its data. `options` hold its method."""
     synchronizer, optimizers = options["synchronizer"], members_of(optimizer)
     fields = {name: x for name, x in vars(synchronizer).items() if name != "between"}
@@ -35,7 +35,7 @@ def describe_training(
         name: f"{layout}, trained" if name in learner.trained else layout
         for name, layout in learner.layout.items()
     }
-    job = Record()
+    job = SettingsRecord()
     job.add({"experiment": experiment, "samples": samples, "format": 1, **method}, COMMON)
     for name, values in options_of(optimizers).items():
         job.add({name: values}, FOLLOWS_BATCH if name == RATE else COMMON)
@@ -43,13 +43,13 @@ def describe_training(
     return job
 
 
-def add_data(job: Record, sampler: Sampler) -> None:
+def add_data(job: SettingsRecord, sampler: Sampler) -> None:
     state = sampler.state_dict()
     job.add({"sampler": {name: state.get(name) for name in ORDER}}, COMMON)
     job.add({BATCH: sampler.global_batch}, Policy(Refused.NEVER))
 
 
-def check_joining(job: Record, run: dict[str, Any], directory: str) -> None:
+def check_joining(job: SettingsRecord, run: dict[str, Any], directory: str) -> None:
     """Raise Mismatch if `job` is known to differ from the stored settings of the `run`."""
     if "model" in run:  # older directories name activation checkpointing
         run = run | {"model": {unwrapped_name(name): x for name, x in run["model"].items()}}

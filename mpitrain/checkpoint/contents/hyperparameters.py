@@ -1,6 +1,6 @@
 """Finds the settings of optimizers and schedulers that a load overrides, and keeps the edited.
 
-The program's settings are those at its first `load`. A `settings.Record` compares them with the
+The program's settings are those at its first `load`. A `SettingsRecord` compares them with the
 values with which the saved run began, and not with those that training has reached. For each
 object, a checkpoint records:
 
@@ -32,14 +32,20 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from mpitrain.checkpoint.contents.names import unwrapped_optimizer, unwrapped_scheduler
 from mpitrain.checkpoint.contents.schedule_rates import (
-    Schedule,
+    LoadedSchedule,
     Values,
     copy_state,
     rates_of,
     scheduler_state,
 )
 from mpitrain.checkpoint.setting_values import group_options, plain
-from mpitrain.checkpoint.settings import NO_RECORD, Policy, Record, SettingVerdict, summarize
+from mpitrain.checkpoint.settings import (
+    NO_RECORD,
+    Policy,
+    SettingsRecord,
+    SettingVerdict,
+    summarize,
+)
 from mpitrain.checkpoint.storage.directory import LOG
 from mpitrain.errors import Mismatch
 from mpitrain.utils.checkpointable import (
@@ -192,7 +198,7 @@ def _set_rates(scheduler: "_Settings", notes: Notes, is_edited: bool, is_alone: 
         # The function gives a factor on the last rate. An edit of it looks like a rate that the
         # training loop has set, so the saved rates stay.
         name = f"the rate of {scheduler.label}"
-        replayed = Record()
+        replayed = SettingsRecord()
         replayed.add({name: list(map(_plain, schedule.replayed_rates()))}, PRIVATE)
         changes = replayed.compare({name: list(map(_plain, rates_of(scheduler.groups)))}).changed
         notes[UNRECORDED] += [f"{change} (using the checkpoint's)" for change in changes]
@@ -240,7 +246,7 @@ class _Settings:
         self._places = dict(_places(self.state))
 
         # The results of `compare`, by name.
-        self._overridden = Record()  # the program's values that the load has replaced
+        self._overridden = SettingsRecord()  # the program's values that the load has replaced
         self.changed: Values = {}  # the value with which the saved run began
         self._assumed: Values = {}  # saved values without a record, which `keep` replaces
         self._unknown: Values = {}  # those which an optimizer or a scheduler may have moved
@@ -267,8 +273,10 @@ class _Settings:
         return owner.param_groups if is_optimizer(owner) else ()
 
     @property
-    def schedule(self) -> Schedule:
-        return Schedule(self.item, self.groups, first_state=self.state, first_rates=self.rates)
+    def schedule(self) -> LoadedSchedule:
+        return LoadedSchedule(
+            self.item, self.groups, first_state=self.state, first_rates=self.rates
+        )
 
     def _read_state(self) -> Values:
         if self.is_optimizer:

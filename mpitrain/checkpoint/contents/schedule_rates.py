@@ -20,7 +20,7 @@ from mpitrain.utils.torch_compat import chained_schedulers
 Values = dict[str, Any]
 
 
-class Schedule(NamedTuple):
+class LoadedSchedule(NamedTuple):
     """A loaded scheduler, with the state and the rates that it had before its first load."""
 
     scheduler: Any
