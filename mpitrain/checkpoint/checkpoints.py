@@ -293,7 +293,7 @@ class Checkpoints:
             data: A `Sampler`, `Loop` or stateful stream. Saved per rank.
             extra: Numbers, strings, tensors and arrays in nested dicts and lists, from rank 0.
             blocking: If False, return after copying the state, and write in background processes.
-                The next `save`, `load` or `close` waits for them and raises their errors.
+                The next `save`, `load`, `wait` or `close` waits for them and raises their errors.
                 Not with `mode="collective"`.
             state: Further stateful objects or dicts by name, as in `{"ema": ema}`. Saved per rank.
                 One with `collective_state = True`, as from `register_compression`, is stored once:
@@ -645,6 +645,7 @@ class Checkpoints:
 
     # -- waiting and closing ---------------------------------------------------------------------
 
+    @handled.noting
     def wait(self) -> None:
         """Wait for a background save and the removal of old checkpoints.
 
