@@ -24,7 +24,7 @@ def on(backend, names):
 
 CASES = on("gloo", "plain methods") + on("mpitrain", NAMES)
 CASES += on("mpitrain", "released released_names released_record released_diverged")
-CASES += on("mpitrain", "generated_programs")
+CASES += on("mpitrain", "released_method generated_programs")
 
 
 def start(command, environ, out, cases):

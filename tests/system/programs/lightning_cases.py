@@ -25,6 +25,7 @@ from unittest import mock
 import adapters
 import generated
 import lightning
+import numpy
 import pytest
 import torch
 import torch.distributed as dist
@@ -1166,6 +1167,20 @@ def released_record():
         fit("record", Module(0.2), {}, DataLoader(DATA[:24], 2), ckpt_path=path, max_epochs=1)
     whole = fit("record whole", Module(0.2), DILOCO, callbacks=[SaveAt(STEPS)])
     assert_close(fit("record", Module(0.2), DILOCO, ckpt_path=path).model, whole.model)
+
+
+def released_method():
+    """Release 654d7924 saved this file on two ranks with `SaveAt(3)`, and resumed from it."""
+    folder = Path(__file__).parents[2] / "pure" / "released" / "lightning-654d7924"
+    path = out / backend / "654d7924" / "step=3.ckpt"
+    if RANK == 0:
+        shutil.copytree(folder, path.parent)
+    mt.init().barrier()
+    method = DILOCO | {"compressor": "int4", "experiment": "a"}
+    with pytest.raises(mt.errors.Mismatch, match="experiment"):
+        fit("654d7924", Scheduled(0.2), method | {"experiment": "b"}, ckpt_path=path)
+    model = fit("654d7924", Scheduled(0.2), method, ckpt_path=path).model
+    torch.testing.assert_close(flat(model), torch.from_numpy(numpy.load(folder / "final.npy")))
 
 
 def released_diverged():

@@ -18,6 +18,7 @@ from unittest import mock
 import accelerate
 import adapters
 import generated
+import numpy
 import pytest
 import torch
 import torch.distributed as dist
@@ -686,6 +687,19 @@ def the_checkpoint_written_last_is_kept_and_resumed():
     assert len(list((FOLDER / "back").glob("_mpitrain/other-run-*/checkpoint-[56]"))) == 2
     on_rank_0(lambda: os.utime(first))  # as a copy does
     assert count_steps(make("back", max_steps=3), "") == 1
+
+
+@case
+def a_checkpoint_of_release_654d7924_continues_to_the_same_weights():
+    """That release has written it on 2 ranks with `save_at(5)`, and resumed from it."""
+    released = Path(__file__).parents[2] / "pure" / "released" / "trainer-654d7924"
+    on_rank_0(lambda: shutil.copytree(released, FOLDER / "654d7924"))
+    if SIZE == 2:
+        with pytest.raises(mt.errors.Mismatch, match="experiment"):
+            train(make("654d7924"), **LEAN, experiment="b")
+        assert count_steps(trainer := make("654d7924"), "", **LEAN, experiment="a") == STEPS - 5
+        expected = torch.from_numpy(numpy.load(released / "final.npy"))
+        torch.testing.assert_close(flat(trainer.model), expected)
 
 
 @case
