@@ -26,7 +26,7 @@ COLORS = {
 }
 
 
-def price(collective: str, nbytes: int) -> float:
+def price(collective: str, nbytes: float) -> float:
     """Return the milliseconds of a collective. The two halves of an all-reduce cost the same."""
     return (LATENCY + TRANSFER * nbytes / NBYTES) / (1 if collective == "all_reduce" else 2)
 

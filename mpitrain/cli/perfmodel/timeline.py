@@ -18,7 +18,7 @@ from mpitrain.cli.perfmodel.clock import Clock, MessageCost, Transfer
 from mpitrain.cli.perfmodel.network import UNLIMITED, Host
 from mpitrain.cli.perfmodel.profiles import Profile
 from mpitrain.gradients.bucket_assignment.fusion import coarse, plan_buckets, plan_dear
-from mpitrain.gradients.schedule import PART_BYTES, TABLE, AtEnd, InOrder, priority_order
+from mpitrain.gradients.schedule import PART_BYTES, AtEnd, InOrder, priority_order
 
 DEFERRED = ("priority", "dear")
 BOUNDARIES = 512  # candidates for the end of a bucket; the search takes their square
@@ -140,12 +140,14 @@ def _launcher(
     profile: Profile, schedule: str, cost: Cost, ends: Ends, parts: Sequence[Part]
 ) -> AtEnd | InOrder:
     buckets = [part.bucket for part in parts]
+    if schedule == "at_end":
+        return AtEnd(buckets)
     if schedule != "priority":
-        return TABLE[schedule](buckets)
+        return InOrder(buckets)
     ready, _, _ = profile.gradients()
     full = [*(ready[end - 1] for end in ends), profile.backward]
     seconds = [cost("all_reduce", part.nbytes) for part in parts]
-    return TABLE[schedule](buckets, priority_order(buckets, full, seconds, profile.backward))
+    return InOrder(buckets, priority_order(buckets, full, seconds, profile.backward))
 
 
 def _forward(
