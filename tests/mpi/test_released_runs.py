@@ -52,7 +52,7 @@ CASES = {
 
 def waves(*shape, phase):
     """Return values that depend on no random generator."""
-    angles = torch.arange(numpy.prod(shape), dtype=torch.float64).square() + phase
+    angles = (torch.arange(numpy.prod(shape), dtype=torch.float64) + phase).square()
     return angles.sin().view(shape)
 
 
