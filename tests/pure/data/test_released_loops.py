@@ -61,7 +61,44 @@ def test_a_loop_continues_at_the_same_batch_and_rate(case, tmp_path):
         assert_resumes(case, tmp_path)
 
 
+class Counter:
+    """A stream of four numbers in each epoch, which continue those of the epoch before."""
+
+    def __init__(self):
+        self.count = 0
+
+    def __iter__(self):
+        for _ in range(4 - self.count % 4):
+            self.count += 1
+            yield self.count
+
+    def state_dict(self):
+        return {"count": self.count}
+
+    def load_state_dict(self, state):
+        self.count = state["count"]
+
+
+def read_stream(folder, save_at=None):
+    loop, seen = mt.Loop(Counter()), []
+    with mt.Checkpoints(folder) as checkpoints:
+        checkpoints.load(data=loop)
+        for epoch in loop.epochs(EPOCHS):
+            for index, number in loop.batches():
+                seen.append((epoch, index, number))
+                if number == save_at:
+                    checkpoints.save(number, data=loop)
+    return seen
+
+
+def test_a_stream_continues_within_its_epoch(tmp_path):
+    with torch.random.fork_rng():
+        seen = read_stream(shutil.copytree(FOLDER / "stream", tmp_path / "run"))
+    assert seen == [(*divmod(count, 4), count + 1) for count in range(6, 12)]
+
+
 if __name__ == "__main__":
+    read_stream(FOLDER / "stream", save_at=6)
     for case in CASES:
         train(case, FOLDER / case, saves=True)
         assert_resumes(case, Path(case))

@@ -31,7 +31,7 @@ def run(tmp_path):
 
 
 def test_every_checkpoint_verifies():
-    assert len(CHECKPOINTS) == 18
+    assert len(CHECKPOINTS) == 19
     for path in CHECKPOINTS:
         assert inspect.main(["verify", str(path)]) == 0, path
 
