@@ -84,45 +84,42 @@ class Communication:
         self.on_device = any(param.device.type != "cpu" for param in params)
         self.between_nodes = self._traits.between == "nodes"
         self.gradient_codecs = {} if self.between_nodes else codecs
-        self._is_plain = not (options["compressor"] or options["synchronizer"])
-        self._hierarchy: Hierarchy | None = None
+        self.metered_comm = metered(comm, meter)
 
-        self._open_dense_channels()
-        if self._is_plain:
-            return
-        if self.between_nodes:  # backward stays within the node, so the rounds need their own
-            self.dense = BSP(self.channels.open("moves"), options["algorithm"])
-            self.model_buffers = self._create_buffers(self.dense.lane, comm)
-        self._open_pipeline()
-        if comm.size > 1 and not self.between_nodes:
-            self._compress_gradients(loss_scale)
-
-    # -- construction ----------------------------------------------------------------------------
-
-    def _open_dense_channels(self) -> None:
-        """Average dense gradients in every step. A compressor or synchronizer replaces parts."""
-        comm = self.comm
-        algorithm = self._options["algorithm"]
+        # Average dense gradients in every step.
+        algorithm = options["algorithm"]
         # An NCCL collective starts only when all ranks have called it.
         mpi_only = algorithm != "auto" or not self._traits.waits_for_all_ranks
-        self.channels = Channels(comm, self._cleanup, on_device=self.on_device, mpi_only=mpi_only)
+        self.channels = Channels(comm, cleanup, on_device=self.on_device, mpi_only=mpi_only)
         self.over_nccl = self.channels.over_nccl
         self.gradient_comm = _node_comm(comm) if self.between_nodes else comm
         self.channel: Channel = self.channels.open_unowned("buckets", self.gradient_comm)
         flags = self.channels.open("flags", self.gradient_comm) if self.on_device else None
-        probes = MeteredComm(self.gradient_comm, self.meter)
-        self.dense = BSP(self.channel, algorithm, flags, probes)
+        self.dense = BSP(self.channel, algorithm, flags, MeteredComm(self.gradient_comm, meter))
         self.flags_channel = self.dense.flags
         self.transport: Transport = self.dense
-        self.metered_comm = metered(comm, self.meter)
         self.buffers = self._create_buffers(self.channel, self.gradient_comm)
         self.model_buffers = self.buffers
+        self._hierarchy: Hierarchy | None = None
+        self._pipeline: Pipeline | None = None
+        if not (options["compressor"] or options["synchronizer"]):
+            return
+
+        # A compressor or a synchronizer replaces parts of that.
+        if self.between_nodes:  # backward stays within the node, so the rounds need their own
+            self.dense = BSP(self.channels.open("moves"), algorithm)
+            self.model_buffers = self._create_buffers(self.dense.lane, comm)
+        self._pipeline = self._open_pipeline()
+        if comm.size > 1 and not self.between_nodes:
+            self.transport = self._compress_gradients(self._pipeline, loss_scale)
+
+    # -- construction ----------------------------------------------------------------------------
 
     def _create_buffers(self, channel: Channel, comm: Comm) -> Buffers:
         counted = metered_channel(channel, comm, self.meter)
         return Buffers(self._model, self._options["buffers"], counted)
 
-    def _open_pipeline(self) -> None:
+    def _open_pipeline(self) -> Pipeline:
         """Open a channel for each phase of the compressed exchanges."""
         comm = self.comm
         single_queue = self.channels.single_queue
@@ -140,10 +137,11 @@ class Communication:
         phases = range(max_phases(codecs, comm.size))
         channels = [self.channels.open(f"messages {phase + 1}", comm) for phase in phases]
         lockstep = self._options["synchronizer"] is not None
-        self._pipeline = Pipeline(channels, self.meter, lockstep, single_queue, background)
+        pipeline = Pipeline(channels, self.meter, lockstep, single_queue, background)
         if background:
-            self.channels.before_release.callback(self._pipeline.wait_for_thread)
-            on_shutdown(WeakMethod(self._pipeline.wait_for_thread))
+            self.channels.before_release.callback(pipeline.wait_for_thread)
+            on_shutdown(WeakMethod(pipeline.wait_for_thread))
+        return pipeline
 
     def _exchanges_in_background(self) -> bool:
         """Say whether a thread is to encode and exchange, while the program takes further steps."""
@@ -153,23 +151,22 @@ class Communication:
             return False
         return self.comm.thread_safe and _are_thread_safe(self.codecs.values())
 
-    def _compress_gradients(self, loss_scale: Callable[[], float]) -> None:
+    def _compress_gradients(self, pipeline: Pipeline, loss_scale: Callable[[], float]) -> Transport:
         """Send the buckets of backward through the codecs; without any, they stay dense."""
         transport = self._new_transport(loss_scale, self._hierarchy)
-        self.transport = transport
         has_fixed_order = self._options["synchronizer"] is not None or self.channels.single_queue
         can_poll = not (has_fixed_order or transport.side_stream)
         if can_poll and self._hierarchy is not None:
-            self._poll_in_backward()
+            self._poll_in_backward(pipeline)
+        return transport
 
-    def _poll_in_backward(self) -> None:
+    def _poll_in_backward(self, pipeline: Pipeline) -> None:
         """Advance the exchanges at every gradient, not only when a bucket is full.
 
         The link would otherwise idle from a bucket's reduction within the node to the next bucket.
         """
         if len({param.device for param in self._params}) > 1:  # hooks would run in several threads
             return
-        pipeline = self._pipeline
         streams = SharedStreams()
 
         @never_compile
@@ -188,6 +185,7 @@ class Communication:
         hierarchy: Hierarchy | None,
         residuals: ResidualBuffer | None = None,
     ) -> CompressedTransport:
+        assert self._pipeline is not None
         comm = self.comm
         fixed_order = getattr(comm, "reproducible", False)
         context = RankContext(comm.rank, comm.size, reproducible=fixed_order)
@@ -243,12 +241,12 @@ class Communication:
         Polling cannot start later phases there, because their order would differ between ranks.
         All exchanges but the newest advance by one phase instead, which keeps the link busy.
         """
-        if not self._is_plain and self.channels.single_queue:
+        if self._pipeline is not None and self.channels.single_queue:
             self._pipeline.next_phase(skip_newest=True)
 
     def wait_all(self) -> None:
         """Complete all compressed exchanges. Collective."""
-        if not self._is_plain:
+        if self._pipeline is not None:
             self._pipeline.wait_all()
 
 

@@ -135,9 +135,9 @@ class Method(Checkpointable):
 
         self.communication = self._open_channels(codecs)
         self.carryover = ResidualCarryover(weights.params, partial(_scale_of, scheduler_sync))
-        self.state = self._create_empty_state()
         self.exit_check = ExitCheck(weights.model)
         self.model_average = self._create_model_average()
+        self.state = self._create_empty_state()
         self.user_options = UserOptions(optimizer)
         self._loss_scale = LossScale(scheduler_sync)
         self.rounds = self._start_rounds(reduce_gradients)
@@ -172,10 +172,16 @@ class Method(Checkpointable):
         )
 
     def _create_empty_state(self) -> MethodState:
-        state = MethodState(self.comm, self.weights.names, self.options, self.carryover)
-        if (residuals := self.communication.transport.residuals) is not None:
-            state.register("gradients", residuals)
-        return state
+        return MethodState(
+            comm=self.comm,
+            names=self.weights.names,
+            options=self.options,
+            optimizer=self.optimizer,
+            transport=self.communication.transport,
+            codecs=self.communication.codecs,
+            carryover=self.carryover,
+            model_average=self.model_average,
+        )
 
     def _create_model_average(self) -> ModelAverage:
         weights = self.weights
@@ -225,13 +231,7 @@ class Method(Checkpointable):
         self.model_average.rounds = self.rounds
         if not self.is_plain:
             self.state.set_template(self.weights.whole, compressor_of(self.options))
-        self.state.attach(
-            optimizer=self.optimizer,
-            rounds=self.rounds,
-            transport=self.communication.transport,
-            codecs=self.communication.codecs,
-            model_average=self.model_average,
-        )
+        self.state.attach(self.rounds)
 
     def _create_tuner(self) -> CompressionTuner | None:
         """Return what decides for compressor="auto"."""

@@ -38,7 +38,7 @@ from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.state import DividedState
 from mpitrain.synchronizers.local_steps import outer_momentum
 from mpitrain.synchronizers.protocol import traits_of
-from mpitrain.synchronizers.rounds import NamedState, Rounds
+from mpitrain.synchronizers.rounds import EveryStep, NamedState, Rounds
 from mpitrain.transports.protocol import Transport
 from mpitrain.utils.dtensors import is_dtensor, shard_of
 from mpitrain.utils.log import get_logger
@@ -56,14 +56,28 @@ RESIDUALS = (*CARRIED, CODEC)  # the kinds of state that differ between ranks
 
 
 class MethodState:
-    """The stored state of a `Method`, which registers its parts and then calls `attach`."""
+    """The stored state of a `Method`, whose synchronizer registers its parts before `attach`."""
 
     def __init__(
-        self, comm: Comm, names: Sequence[str], options: Options, carryover: ResidualCarryover
+        self,
+        *,
+        comm: Comm,
+        names: Sequence[str],
+        options: Options,
+        optimizer: Any,
+        transport: Transport,
+        codecs: dict[int, compressors.Compressor],
+        carryover: ResidualCarryover,
+        model_average: ModelAverage,
     ) -> None:
         self._comm = comm
         self._names = names
+        self._optimizer = optimizer
+        self._transport = transport
+        self._codecs = codecs
         self.carryover = carryover
+        self._model_average = model_average
+        self._rounds: Rounds = EveryStep()  # until `attach`
         self._options = options
         self._traits = traits_of(options["synchronizer"])
         self.parts: list[tuple[str, Any]] = []  # (kind, per-parameter state)
@@ -76,26 +90,16 @@ class MethodState:
         # The state that a resumed run should load before its first step.
         self.expected = {outer_momentum.KIND}.intersection(self._traits.state_kinds)
         self._is_new = True  # until a load or a step, or if the optimizer was trained before
+        if transport.residuals is not None:
+            self.register("gradients", transport.residuals)
 
     def register(self, kind: str, part: NamedState) -> None:
         part.load_state_dict(self._names, self._loaded.get(kind, {}))
         self.parts.append((kind, part))
 
-    def attach(
-        self,
-        *,
-        optimizer: Any,
-        rounds: Rounds,
-        transport: Transport,
-        codecs: dict[int, compressors.Compressor],
-        model_average: ModelAverage,
-    ) -> None:
-        self._optimizer = optimizer
+    def attach(self, rounds: Rounds) -> None:
         self._rounds = rounds
-        self._transport = transport
-        self._codecs = codecs
-        self._model_average = model_average
-        if self.template and _is_trained(optimizer):  # as after a dense warm-up
+        if self.template and _is_trained(self._optimizer):  # as after a dense warm-up
             LOG.info("the optimizer was trained before, and its new method starts with empty state")
             self.expect_nothing()
         if not rounds.has_local_steps:  # a single replica, or a shared run
