@@ -56,7 +56,7 @@ SUBCLASSED = {"LocalMethod"}
 HANDED_OVER = {"Event", "LocalRounds", "ParameterState"}  # a program calls none of their methods
 INTERNAL = re.compile(  # members that only mpitrain calls
     "_(?!_call__).*|chosen|coordinator|fail|gradients|lane|note_step|retire|check_state_dict"
-    "|follow|follow_scheduler|exchange|forward|listen|.*communication_state"
+    "|follow|exchange|forward|listen|.*communication_state"
     "|attach|reading_at|duplicate|subgroup|thread_safe"
     "|of|(begin|end|abort)_training|should_(stop|save)|is_stop_requested|expect_exit|resumed"
 )

@@ -27,11 +27,8 @@ together: see `chunk_shuffle`.
 **Position.** It counts the samples that `batches` has yielded, the batch in the loop's hands
 included, however far workers or a prefetcher have read ahead: see `resume`.
 
-**Without `epochs`** a frozen fallback serves released programs. Every loop but a peek counts
-as training, by the count of the loader's iterator, which is the caller of `Sampler.__iter__`, or by
-`advance()`. After a save at the last batch of an epoch, `epoch` is still that epoch and its loop is
-empty, if the code after the loop can run so (`legacy_resume`). Otherwise the next epoch begins,
-and its first batch makes up the scheduler's step if that is still missing.
+**Without `epochs`** every loop but a peek counts as training, by the batches that the loader has
+handed over, or by `advance()`: see `plain_loop`.
 
 **Random numbers.** A DataLoader draws a seed for its workers from torch's global generator whenever
 a loop begins. A loop that continues a saved epoch would draw once more than the run it continues,
@@ -52,19 +49,17 @@ import torch
 from mpitrain.comm import ranks
 from mpitrain.data import checks
 from mpitrain.data.chunk_shuffle import ChunkShuffle, check_chunks
-from mpitrain.data.legacy_resume import EpochIterator, SchedulerTracker
-from mpitrain.data.resume import DataInCheckpoint, Phase, Position, draw_loader_seed
-from mpitrain.data.usage import NextLoop, Usage
+from mpitrain.data.loader_iterator import find_loader_iterator
+from mpitrain.data.plain_loop import EpochIterator, PlainPosition
+from mpitrain.data.resume import Phase, Position, SamplerInCheckpoint, draw_loader_seed
+from mpitrain.data.scheduler_tracker import EXPLICIT, SchedulerTracker, Then
+from mpitrain.data.usage import Usage
 from mpitrain.data.weights import SampleWeights, check_digest
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.runtime.preemption.signals import is_stopping
-from mpitrain.utils.checkpointable import CheckpointTraits
 from mpitrain.utils.refusals import refuse
-from mpitrain.utils.torch_compat import DATASET
 
 ORDER = 1  # the version of `permuted`; a checkpoint of another order cannot continue in mid-epoch
-EXPLICIT = ("loop with `for epoch in sampler.epochs(n):` and `for index, batch in "
-            "sampler.batches(loader):`")
 
 
 class Sampler(torch.utils.data.Sampler):
@@ -101,14 +96,8 @@ class Sampler(torch.utils.data.Sampler):
     _weights = None     # the distribution of the draws, or None for a permutation
     _chunks = None      # the ChunkShuffle, or None for a full shuffle
     _positions = None   # see `reading_at`
-    _explicit = False   # whether the position is `_marked`; all below is for the fallback
-    _pending = False    # whether a loop without a batch comes first, to end an epoch
-    _numbers = False    # whether the program has asked which epoch is to come
-    _told = False       # whether the last whole loop was told of its end
-    _catches_up = True  # whether the scheduler may count epochs
-    _step_due = False   # whether the next batch makes up a missing step of the scheduler
+    _explicit = False   # whether the position is `_marked`, and not `_plain`
     _exact = False      # whether the loaded state was saved in `epochs`: loops before it are peeks
-    _loop_resumes = False   # whether the last loop continues a saved epoch
     _may_drop = False       # whether an evaluation may leave out samples
     _last_noted = None      # of the class: the Usage of the Sampler whose dataset `checks` knows
 
@@ -146,12 +135,11 @@ class Sampler(torch.utils.data.Sampler):
                 raise UsageError("weighted draws do not follow chunks; leave out chunks or weights")
             order = ChunkShuffle(chunks, samples_per_chunk, length)
             self._chunks = order if shuffle and order.group > 1 else None
-        self._epoch, self._start, self._pass = 0, 0, None
         self._marked = Position(self.rank)  # which only `epochs` and `batches` move
         self._begun = None      # (epoch, first sample) of the last loop over the marked position
-        self._pace = SchedulerTracker()     # see `follow_scheduler`
         self._usage = Usage()
-        self._resumed = False   # whether a saved epoch is to be continued
+        self._plain = PlainPosition(self._end, self.global_batch, self.drop_last, self._usage)
+        self._pace = SchedulerTracker(self.rank)
         self._generator = None  # what torch's generator was before the loader drew from it
         if self.size > 1:
             checks.dividing_samplers[id(self)] = self._usage
@@ -176,14 +164,27 @@ class Sampler(torch.utils.data.Sampler):
         return self.length if has_no_tail else self.length + self.global_batch - 1
 
     def __setstate__(self, state):
-        vars(self).update({"_pace": SchedulerTracker(), "_begun": None, "_usage": Usage(), **state})
+        defaults = {"_pace": SchedulerTracker(state["rank"]), "_begun": None, "_usage": Usage()}
+        vars(self).update(defaults | state)
+        if "_plain" not in state:
+            self._convert_older_pickle(vars(self).pop)
+
+    def _convert_older_pickle(self, take):
+        """Move the attributes that held the position of a plain loop to their present owners."""
+        plain = self._plain = PlainPosition(self._end, self.global_batch, self.drop_last,
+                                            self._usage)
+        plain.seek(take("_epoch"), take("_start"), replays_end=take("_pending", False))
+        plain.loop, plain.is_epoch_read = take("_pass"), take("_numbers", False)
+        plain.is_resumed = take("_resumed", False) | take("_loop_resumes", False)
+        self._pace.steps_inside = not take("_catches_up", True)
+        self._pace.due = Then.STEP if take("_step_due", False) else Then.NOTHING
 
     @cached_property
     def _marked(self):
-        """The position in a pickle that predates `epochs`. `__setstate__` may run before `_pass`
+        """The position in a pickle that predates `epochs`. `__setstate__` may run before the loop
         is restored, so it is computed at first use."""
-        marked = Position(self.rank)
-        marked.seek(*((self._epoch, self._start) if self._pending else self._position()))
+        marked, plain = Position(self.rank), self._plain
+        marked.seek(*((plain.epoch, plain.start) if plain.replays_end else plain.current()))
         return marked
 
     def epochs(self, count=None):
@@ -194,10 +195,11 @@ class Sampler(torch.utils.data.Sampler):
         learning rate, random generators and objects passed to `Checkpoints.load`, except the model.
         """
         epochs = self._marked.epochs(count)
-        if self._exact and self._pass and self._pass.ended and self._start:
+        plain = self._plain
+        if self._exact and plain.loop and plain.loop.ended and plain.start:
             refuse("inexact_resume", "a loop over the loader between the load and epochs() has "
                    "read only the rest of the saved epoch: run it before the load")
-        self._explicit, self._pass, self._generator = True, None, None
+        self._explicit, plain.loop, self._generator = True, None, None
         return epochs
 
     def batches(self, loader, limit=None):
@@ -265,22 +267,24 @@ class Sampler(torch.utils.data.Sampler):
     def _note_fetch(self, loop):
         """Note that a plain `loop` asks for a batch. Workers ask before the program gets it."""
         self._usage.note_batch()
-        if torch.is_grad_enabled() or loop is not self._pass:
+        if torch.is_grad_enabled() or loop is not self._plain.loop:
             return
-        count = (self._end - self._start) // self.global_batch
-        is_single_draw = count == 1 and self._start > 0  # next(iter(loader)) has reached the end
+        start = self._plain.start
+        count = (self._end - start) // self.global_batch
+        is_single_draw = count == 1 and start > 0  # next(iter(loader)) has reached the end
         # Lightning counts its batches, and never asks for the end of the loop.
         if loop.batches_yielded() + 1 >= count and not is_single_draw:
-            self._check_evaluation(self._start)
+            self._check_evaluation(start)
 
     def _note_end(self, loop):
         """Note that a plain `loop` over a DataLoader has run to its end."""
-        if loop is self._pass:
+        plain = self._plain
+        if loop is plain.loop:
             # A shuffled loader may have been timed or cached once, and then serve training.
             if self._usage.note_end() > self.shuffle:
-                self._check_evaluation(self._start)
-        elif self._pass and self._pass.batches_yielded() == 1 and self._epoch == loop.epoch:
-            self._start, self._pass = self._end, None  # its body has peeked
+                self._check_evaluation(plain.start)
+        elif plain.loop and plain.loop.batches_yielded() == 1 and plain.epoch == loop.epoch:
+            plain.seek(loop.epoch + 1, 0)  # its body has peeked
 
     def _check_evaluation(self, start):
         """Raise if an evaluation that began at sample `start` leaves out samples."""
@@ -313,68 +317,37 @@ class Sampler(torch.utils.data.Sampler):
             if self._generator is None:  # a loader with workers calls this twice
                 self._generator = torch.get_rng_state()
             return self._indices(*self._begun)
-        new = EpochIterator(self, sys._getframe(1))
-        self._note((new.loader or {}).get(DATASET))
-        if self._pending and not self._numbers:  # it counts epochs itself, by those that were read
-            self._epoch, self._start = self._epoch + 1, 0
-            self._pending = self._resumed = False
+        loader = find_loader_iterator(sys._getframe(1))
+        return self._plain.unused_loop(loader) or self._begin_plain_loop(loader)
+
+    def _begin_plain_loop(self, loader):
+        """Return the iterator of a new loop without `batches`."""
+        plain = self._plain
+        self._note(loader and loader.dataset)
+        if plain.skips_end():
+            plain.seek(plain.epoch + 1, 0)
             if not self._exact:
-                self._marked.seek(self._epoch, 0)
-                self._skip(self._catches_up)
-        if not self._pending and not (self._pass and self._pass.replaced_by(new)):
-            epoch, self._start = self._next_start()
-            if epoch > self._epoch and self._pass:
-                self._told = self._pass.ended
-            self._epoch = epoch
-            self._loop_resumes = self._resumed
-            if self._start and self._pass is None and not self._exact:
-                self._marked.inform(
-                    f"resuming in the middle of epoch {self._epoch}: the top of the epoch runs "
-                    "again, the loop is shorter than len(loader), enumerate() counts from 0, and "
-                    f"batches that a prefetcher held are skipped. To resume exactly, {EXPLICIT}")
-        new.empty, self._pending = self._pending, False
-        self._pace.begin()
-        self._usage.begin()
-        self._pass = new.begin(self._epoch, self._start)
-        if self._resumed and self._pass.loader is not None:
-            self._resumed, self._generator = False, torch.get_rng_state()
-        return self._pass
-
-    def _next_start(self):
-        """Return (epoch, first sample) of a new plain loop."""
-        batches = self._unfinished_batches()
-        if batches is None:
-            self._usage.leave_finished()
-            return self._position()
-        next_loop = self._usage.leave_unfinished(batches) if batches else NextLoop.REPEATS
-        if next_loop is NextLoop.REPEATS:
-            self._resumed = self._loop_resumes
-            return self._epoch, self._start
-        if next_loop is NextLoop.BEGINS_EPOCH or not self.drop_last:
-            return self._epoch + 1, 0
-        return self._position_after(batches)
-
-    def _unfinished_batches(self):
-        """Return the number of batches of the last plain loop, or None unless it was left early."""
-        last = self._pass
-        if last is None or last.ended or last.empty or last.told is not None:
-            return None
-        batches = last.batches_yielded()
-        has_read_all = self._position_after(batches)[0] > self._epoch
-        return None if has_read_all and batches > 1 else batches
-
-    def _has_peeked(self):
-        batches = self._unfinished_batches()
-        return bool(batches) and self._usage.is_peek(batches)
+                self._marked.seek(plain.epoch, 0)
+                self._skip(Then.NEXT if self._pace.steps_inside else Then.STEP)
+        loop = plain.begin_loop(self, loader)
+        self._pace.begin_loop()
+        if plain.is_resumed and not (loop.empty or self._exact):
+            self._pace.check_top(plain.epoch, self._marked.schedule())
+            self._marked.inform(
+                f"resuming in the middle of epoch {plain.epoch}: the top of the epoch runs "
+                "again, the loop is shorter than len(loader), enumerate() counts from 0, and "
+                f"batches that a prefetcher held are skipped. To resume exactly, {EXPLICIT}")
+        return loop
 
     @property
     def epoch(self):
         """The epoch of the next sample, counted from 0."""
         if self._explicit:
             return self._marked.current()[0]
-        self._numbers = True
-        epoch = self._epoch if self._pending else self._position()[0]
-        return self._epoch if epoch > self._epoch and self._has_peeked() else epoch
+        self._plain.is_epoch_read = True
+        if self._plain.is_resumed and self._plain.loop is None:
+            self._pace.note_top(self._marked.schedule())
+        return self._plain.next_epoch()
 
     @property
     def consumed(self):
@@ -382,7 +355,7 @@ class Sampler(torch.utils.data.Sampler):
         if self._explicit:
             return min(self._marked.current()[1], self.length)
         whole = min(len(self) * self.global_batch, self.length)
-        return whole if self._pending else self._position()[1]
+        return whole if self._plain.replays_end else self._plain.current()[1]
 
     def set_epoch(self, epoch):
         """Move to the start of `epoch`, unless it is the current one. Optional."""
@@ -390,8 +363,8 @@ class Sampler(torch.utils.data.Sampler):
             raise UsageError(f"epoch={epoch!r}: give an integer, at least 0")
         if epoch != self.epoch and not (self._explicit and epoch == self._marked.epoch):
             self._marked.seek(epoch, 0)
-            self._epoch, self._start, self._pass = epoch, 0, None
-            self._pending = self._resumed = self._step_due = False
+            self._plain.seek(epoch, 0)
+            self._pace.due = Then.NOTHING
 
     def advance(self, batches=1):
         """Mark `batches` more batches as consumed, and disable automatic counting.
@@ -400,25 +373,26 @@ class Sampler(torch.utils.data.Sampler):
         """
         if self._explicit:
             return
-        if self._pass is None:
-            self._pending = False  # whose batches come from elsewhere need no loop without one
-            self.__iter__()
-        self._pass.told = (self._pass.told or 0) + batches
+        plain = self._plain
+        if plain.loop is None:
+            plain.replays_end = False  # whose batches come from elsewhere need no loop without one
+            self._begin_plain_loop(None)
+        if self._pace.due:
+            self._pace.settle(plain.epoch)
+        plain.loop.told = (plain.loop.told or 0) + batches
 
     def state_dict(self):
         """Return the position, with the length, seed and order that it refers to."""
-        # "then" is what a resume does first. "follow": the code after the last epoch's loop.
-        # "step", "next": skip that code, with or without making up the scheduler's step.
         if self._explicit:
             epoch, consumed = self._marked.save()
-            more = {"then": "step" if self._step_due else "", "explicit": True}
+            then, more = self._pace.due, {"explicit": True}
             if self._end - consumed < self.global_batch:
-                epoch, consumed, more["then"] = epoch + 1, 0, "follow"
+                epoch, consumed, then = epoch + 1, 0, Then.FOLLOW
         else:
-            epoch, consumed = self._position()
-            more = {"then": self._then(epoch)}
-            if more["then"] == "follow" and not self._catches_up:
-                more["catch_up"] = False
+            epoch, consumed = self._plain.current()
+            then = self._then(epoch)
+            more = {"catch_up": False} if self._pace.steps_inside else {}
+        more = {"then": then.value, **more}
         if self._weights is not None:
             more["weights"] = self._weights.digest
         if self._chunks is not None:
@@ -442,83 +416,49 @@ class Sampler(torch.utils.data.Sampler):
     def load_state_dict(self, state):
         """Restore the position from `state`, which may come from another number of ranks."""
         self.check_state_dict(state)
-        self._epoch, self._start, self._pass = state["epoch"], state["consumed"], None
-        then = state.get("then", "step" if self._pace.lacks_a_step(self._epoch) else "")
-        self._pending, self._step_due, self._generator = then == "follow", False, None
-        self._catches_up = state.get("catch_up", True)
-        self._exact = state.get("explicit", False)
-        if self._pending:
-            self._epoch, self._start = self._epoch - 1, self.length
-            self._pace.resume()
-        elif then and self._start == 0:
-            self._skip(then == "step")
-        self._resumed = self._start > 0
-        self._may_drop |= state["epoch"] > 0 or state["consumed"] > 0  # it has served training
-        self._marked.seek(self._epoch, self._start)
+        epoch, start, pace = state["epoch"], state["consumed"], self._pace
+        pace.load(steps_inside=not state.get("catch_up", True))
+        then = Then(state.get("then", "step" if not start and pace.lacks_a_step(epoch) else ""))
+        self._exact, self._generator = state.get("explicit", False), None
+        self._may_drop |= epoch > 0 or start > 0  # it has served training
+        if then is Then.FOLLOW:
+            epoch, start = epoch - 1, self.length
+            pace.mark_stepped()
+        self._plain.seek(epoch, start, replays_end=then is Then.FOLLOW)
+        self._marked.seek(epoch, start)
+        if then is Then.LATE:
+            pace.due = then
+        elif then in (Then.STEP, Then.NEXT):
+            self._skip(then)
 
     def __checkpoint__(self):
-        return _SamplerInCheckpoint(self)
+        return SamplerInCheckpoint(self._marked, self.check_state_dict, self._pace,
+                                   self.global_batch)
 
-    def follow_scheduler(self, scheduler):
-        """Take a scheduler that steps once an epoch as a sign of how far the program is. Local.
-
-        `Checkpoints.load` does it, with the scheduler that it is given.
-        """
-        self._pace = SchedulerTracker(scheduler)
-
-    def _skip(self, step):
+    def _skip(self, then):
         """Begin this epoch without what follows the loop over the one before."""
-        self._step_due = step
-        self._pace.resume()
+        epoch, self._pace.due = self._plain.epoch, then
+        self._pace.mark_stepped()
         self._marked.inform(
-            f"saved after the last batch of epoch {self._epoch - 1}: resuming at epoch "
-            f"{self._epoch}, and the code between the two loops, such as a validation, is left "
-            f"out, and with it any change of the learning rate but scheduler.step(). To resume "
-            f"exactly, {EXPLICIT}")
+            f"saved after the last batch of epoch {epoch - 1}: resuming at epoch {epoch}, and the "
+            "code between the two loops, such as a validation, is left out. To resume exactly, "
+            f"{EXPLICIT}")
 
     def _then(self, epoch):
-        """Return what comes first at the beginning of `epoch`: see `state_dict`."""
-        last = self._pass
-        if self._pending or last is None or epoch == self._epoch:
-            return "follow" if self._pending else "step" if self._step_due else ""
-        verdict = last.analyze(self._pace.scheduler)
-        first, self._catches_up = verdict.steps_before, not verdict.steps_inside
-        lacks = (self._catches_up and self._pace.is_unchanged() and self._pace.lacks_a_step(epoch)
-                 and not first)
-        left = last.has_exited(self._told)
-        if not lacks and (left or self._pace.is_at(epoch)):
-            return "next" if first and not left else ""
-        if verdict.can_replay:
-            return "follow"
-        return "step" if lacks else "next"
-
-    def _position(self):
-        """Return (epoch, consumed), in the next epoch if this one holds no further batch."""
-        # A loop that is not known to train may update the model without autograd.
-        if self._pass is None or self._usage.trains and self._has_peeked():
-            return self._position_after(0)
-        return self._position_after(self._pass.batches_yielded())
-
-    def _position_after(self, batches):
-        consumed = self._start + batches * self.global_batch
-        if self._end - consumed < self.global_batch:
-            return self._epoch + 1, 0
-        return self._epoch, consumed
-
-    def _restore_generator(self):
-        if self._generator is not None:
-            torch.set_rng_state(self._generator)
-            self._generator = None
+        """Return what a resume of a plain loop does first, if it is now in `epoch`."""
+        plain, pace = self._plain, self._pace
+        if plain.replays_end:
+            return Then.FOLLOW
+        if plain.loop is None or pace.due:
+            return pace.due
+        if epoch == plain.epoch:
+            return pace.judge_within_epoch()
+        return pace.judge_end_of_epoch(epoch, plain.loop.ended)
 
     def _batch(self, epoch, first):
         """Return this rank's part of the global batch that begins at `first`."""
-        if not self._explicit:
-            self._restore_generator()
-        if self._step_due:
-            self._step_due = False
-            if self._pace.lacks_a_step(epoch):
-                self._pace.catch_up()
-                self._pace.begin()
+        if self._pace.due:
+            self._pace.settle(epoch)
         lo, hi = self._span(first)
         indices = numpy.arange(lo, hi, dtype=numpy.uint64)
         if self._weights is not None:
@@ -653,21 +593,3 @@ def _mixed(x):
 
 
 Pass = EpochIterator  # its name in older pickles
-
-
-class _SamplerInCheckpoint(DataInCheckpoint):
-    def __init__(self, sampler):
-        super().__init__(sampler._marked, sampler.check_state_dict)
-        self._sampler = sampler
-
-    def checkpoint_traits(self):
-        return CheckpointTraits(replicated=True, global_batch=self._sampler.global_batch)
-
-    def common_position(self, state, asynchronous):
-        # What a Sampler finds out about the program may differ by a progress bar: rank 0's counts.
-        free = ("then", "catch_up", *(("epoch", "consumed") if asynchronous else ()))
-        return {name: value for name, value in state.items() if name not in free}
-
-    def follow_training(self, training, scheduler):
-        super().follow_training(training, scheduler)
-        self._sampler.follow_scheduler(scheduler)

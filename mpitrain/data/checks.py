@@ -29,6 +29,7 @@ from torch.utils.data import (
 
 from mpitrain.comm import ranks
 from mpitrain.errors import Disagreement
+from mpitrain.utils.checkpointable import traits_of
 from mpitrain.utils.digests import differing_ranks, exact_digest
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.refusals import refuse
@@ -64,7 +65,7 @@ def check_data(loader: Any, comm: Any = None) -> None:
         weights = exact_digest(sampler.weights)
         _compare(group, "", data and f"{data} {_generator_checksum(sampler)} {weights}")
     else:  # with any other sampler, each rank may hold a shard of its own
-        divides = isinstance(sampler, DistributedSampler) or hasattr(sampler, "global_batch")
+        divides = isinstance(sampler, DistributedSampler) or traits_of(sampler).replicated
         _compare(group, data if divides else "", "")
 
 

@@ -22,10 +22,11 @@ from typing import Any, TypeVar
 import torch
 
 from mpitrain.comm import ranks
+from mpitrain.data.scheduler_tracker import SchedulerTracker
 from mpitrain.data.usage import count_training
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.runtime.preemption.signals import is_stopping
-from mpitrain.utils.checkpointable import Checkpointable, TrainingState
+from mpitrain.utils.checkpointable import Checkpointable, CheckpointTraits, TrainingState
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.refusals import is_allowed, refuse
 
@@ -85,8 +86,12 @@ class Position:
                 "the position has not moved, so a resume repeats this epoch: train with `for "
                 "epoch in sampler.epochs(n):` and `for index, batch in sampler.batches(loader):`"
             )
-        self._saved = self.phase, self.state and self.state.schedule()
+        self._saved = self.phase, self.schedule()
         return self.current()
+
+    def schedule(self) -> Any:
+        """Return a value that changes when a scheduler steps; None before `Checkpoints.load`."""
+        return self.state and self.state.schedule()
 
     def check_saved(self, wait: Callable[[], None]) -> None:
         """Raise if the save is known to resume wrongly. `wait` completes a background save."""
@@ -203,6 +208,34 @@ class DataInCheckpoint(Checkpointable):
 
     def check_state(self, state: dict[str, Any]) -> None:
         self._check(state)
+
+
+class SamplerInCheckpoint(DataInCheckpoint):
+    """The part of a `Sampler` in a checkpoint. Its position fits any number of ranks."""
+
+    def __init__(
+        self,
+        position: Position,
+        check: Callable[[dict[str, Any]], None],
+        tracker: SchedulerTracker,
+        global_batch: int,
+    ) -> None:
+        super().__init__(position, check)
+        self._tracker, self._global_batch = tracker, global_batch
+
+    def checkpoint_traits(self) -> CheckpointTraits:
+        return CheckpointTraits(replicated=True, global_batch=self._global_batch)
+
+    def common_position(self, state: dict[str, Any], asynchronous: bool) -> dict[str, Any]:
+        # What the ranks see of the end of a loop may differ by a progress bar. Rank 0's is stored.
+        may_differ = {"then", "catch_up"}
+        if asynchronous:
+            may_differ |= {"epoch", "consumed"}
+        return {name: value for name, value in state.items() if name not in may_differ}
+
+    def follow_training(self, training: TrainingState, scheduler: Any) -> None:
+        super().follow_training(training, scheduler)
+        self._tracker.follow(scheduler)
 
 
 class Loop:

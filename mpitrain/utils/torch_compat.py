@@ -436,11 +436,11 @@ def is_out_of_batches(ddp: Any) -> bool:
     return ddp._join_config.enable and current_graph_task_id() == -1
 
 
-# DataLoader. The iterator's attributes are read from its __dict__, which outlives it.
-NUM_YIELDED, SAMPLER_ITER = "_num_yielded", "_sampler_iter"
+# DataLoader
+AnyLoaderIterator = lookup(LOADERS, "torch.utils.data.dataloader._BaseDataLoaderIter")
 NEXT_DATA, DATASET = "_next_data", "_dataset"
 _ITERATOR = "torch.utils.data.dataloader._MultiProcessingDataLoaderIter()"
-declare(LOADERS, _ITERATOR, "_num_yielded _sampler_iter _next_data _dataset")
+declare(LOADERS, _ITERATOR, "_next_data _dataset")
 declare("explaining a lost worker", _ITERATOR, "_workers")
 
 

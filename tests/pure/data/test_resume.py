@@ -15,7 +15,6 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import mpitrain as mt
-from mpitrain.data import legacy_resume
 from mpitrain.errors import Mismatch, UsageError
 from mpitrain.utils import refusals
 
@@ -116,12 +115,6 @@ EVERYWHERE = (1, 2, 3, "epoch 0", 4, 6, 7, 9, "epoch 2")
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
 class TestExactResume:
-    @pytest.fixture(autouse=True)
-    def no_bytecode(self, monkeypatch):
-        monkeypatch.setattr(
-            legacy_resume, "analyze", lambda *_: pytest.fail("the program is inspected")
-        )
-
     @pytest.mark.long
     @pytest.mark.parametrize("wrap", [lambda loader: loader, iter, one_ahead, in_a_thread])
     def test_behind_any_wrapper(self, tmp_path, wrap):

@@ -31,7 +31,7 @@ NOT_OF_A_LIBRARY = """_DummyThread _Py_DumpTraceback _addressof _asdict _at_fork
 _current_frames _default_context _fields _forkserver _getframe _inheriting _is_owned
 _preload_modules _run_module_as_main _sizeof _value_ _MCA_ _final _per_second _FillValue _Unsigned
 _kind _meta _mpitrain _get_lr_called_within_step _is_initial _last_lr _milestones
-_step_count _to_copy
+_step_count _to_copy _catches_up _loop_resumes _num_yielded _step_due
 _args _dangling _initializing _start_method"""
 
 
@@ -232,13 +232,3 @@ def test_every_private_hook_that_we_override_is_declared():
     }
     declared = {x for pairs in FEATURES.values() for _, names in pairs for x in names.split("|")}
     assert overridden and overridden - declared <= {"_abc_impl"}
-
-
-def test_an_iterator_of_a_loader_is_known_by_the_name_of_its_class():
-    kinds = [
-        kind
-        for name, kind in vars(torch.utils.data.dataloader).items()
-        if inspect.isclass(kind) and "_next_data" in vars(kind)
-    ]
-    assert type(iter(torch.utils.data.DataLoader([1]))) in kinds and len(kinds) >= 2
-    assert all(kind.__name__.endswith("DataLoaderIter") for kind in kinds)
