@@ -3,7 +3,7 @@
     contents/parts.py   the arguments of a call, as one record
     save.py             reads them, compares the ranks, and writes the file
     find.py, load.py    choose and verify a checkpoint, and load it
-    lineage.py          on rank 0, which checkpoints in the directory continue this run
+    bookkeeping.py      on rank 0, which checkpoints in the directory continue this run
 
 `utils/checkpointable.py` declares what is asked of the objects.
 """
@@ -24,6 +24,7 @@ from torch.nn import Module
 from mpitrain import trace
 from mpitrain.checkpoint import inexact, load, ranks, save
 from mpitrain.checkpoint.agree import on_root
+from mpitrain.checkpoint.bookkeeping import Bookkeeper
 from mpitrain.checkpoint.contents import differing, divided, dtensors, streams
 from mpitrain.checkpoint.contents.hyperparameters import Hyperparameters
 from mpitrain.checkpoint.contents.parts import Parts
@@ -32,7 +33,6 @@ from mpitrain.checkpoint.contents.state import RankState
 from mpitrain.checkpoint.contents.training_state import TrainingState
 from mpitrain.checkpoint.find import Finder, Found
 from mpitrain.checkpoint.format.layout import file_name
-from mpitrain.checkpoint.lineage import Lineage
 from mpitrain.checkpoint.lone_resume import LoneResume
 from mpitrain.checkpoint.reading.opening import Index, Lister
 from mpitrain.checkpoint.snapshots.snapshots import Snapshots, is_failure
@@ -239,7 +239,7 @@ class Checkpoints:
             self._directory, keep, keep_every, self._removal, self._removal.run, self._claims
         )
         self._finder = Finder(self._directory, Lister())
-        self._lineage = Lineage(self._directory, self._claims, self._pruner, self._finder)
+        self._bookkeeper = Bookkeeper(self._directory, self._claims, self._pruner, self._finder)
         self._background = Background(self._comm.timeout)
         self._single_writer = False
         self._choose_writers()
@@ -329,7 +329,7 @@ class Checkpoints:
         self._wait_for_background()
         if self._directory.read_only:
             self._choose_writers(required=True)
-        on_root(self._comm, lambda: self._lineage.begin_save(step, parts), SaveFailed)
+        on_root(self._comm, lambda: self._bookkeeper.begin_save(step, parts), SaveFailed)
         in_background = not blocking and self._can_hand_over(parts.model)
 
         state = self._agree_on_state(step, parts)
@@ -375,11 +375,11 @@ class Checkpoints:
         """Abandon later checkpoints and snapshots, once `step` is written. Collective."""
         if step == 0:  # a program may save its initial state at every start, before it loads
             return
-        later = on_root(self._comm, lambda: self._lineage.find_later(step), SaveFailed)
+        later = on_root(self._comm, lambda: self._bookkeeper.find_later(step), SaveFailed)
         if later:
             self._wait_for_background()  # the save may still fail
             if self._comm.rank == 0:
-                self._lineage.abandon_later(step)
+                self._bookkeeper.abandon_later(step)
         if self._snapshots and (later or step < self._step):
             self._snapshots.set_back(step)
         self._step, self._has_written = step, True
@@ -472,7 +472,7 @@ class Checkpoints:
     def _snapshot(self, snapshots: Snapshots, step: int, parts: Parts) -> str | None:
         is_first = step > 0 and not self._has_written
         if is_first:  # later ones spare the shared file system
-            on_root(self._comm, lambda: self._lineage.begin_snapshots(step, parts), SaveFailed)
+            on_root(self._comm, lambda: self._bookkeeper.begin_snapshots(step, parts), SaveFailed)
         try:
             path = snapshots.take(step, partial(self._agree_on_state, step, parts))
             has_diverged = False
@@ -611,7 +611,7 @@ class Checkpoints:
         if self._comm.rank == 0:
             for refusal in refusals:
                 LOG.warning("save() will refuse these objects: %s", refusal)
-            self._lineage.note_new_run(parts, named_step)
+            self._bookkeeper.note_new_run(parts, named_step)
 
     def _refuse_empty_directory(self) -> None:
         if self._is_created:  # leave no directory behind for a mistyped name
@@ -641,7 +641,7 @@ class Checkpoints:
         if parts.optimizer is not None:
             self._comm.note_step(found.index.step, saved=True)
         if self._comm.rank == 0:
-            self._lineage.note_load(found, parts, named_step, self._comm.size)
+            self._bookkeeper.note_load(found, parts, named_step, self._comm.size)
 
     # -- waiting and closing ---------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from mpitrain.errors import SaveFailed
 from mpitrain.runtime.preemption import outcome, resumes
 
 
-class Lineage:
+class Bookkeeper:
     """The saves and loads of one `Checkpoints`. Its methods are local, and for rank 0 only."""
 
     def __init__(
