@@ -1,7 +1,8 @@
 """Reads a CSV table of numbers, as mpitrain writes it or a spreadsheet saves it again.
 
 Comments or a title may precede the header. Columns may come in any order and letter case, with
-others among them. Numbers are written as in Python.
+others among them. Numbers are written as in Python. Between semicolons they may have a decimal
+comma.
 """
 
 import csv
@@ -22,6 +23,7 @@ NOTATION = "write it with a decimal point and no thousands separator, as 0.5 or 
 class CsvRow(NamedTuple):
     where: str  # for error messages
     cells: dict[str, str]  # by column
+    decimal_mark: str
 
 
 def comments(text: str) -> str:
@@ -46,7 +48,8 @@ def rows(text: str, columns: tuple[str, ...]) -> Iterator[CsvRow]:
                 f"{where} has {len(cells)} cells for {len(header)} columns; if a number has a "
                 f"comma, {NOTATION}"
             )
-        yield CsvRow(where, dict(zip(header, map(str.strip, cells), strict=False)))
+        by_column = dict(zip(header, map(str.strip, cells), strict=False))
+        yield CsvRow(where, by_column, "," if separator == ";" else ".")
 
 
 def _find_header(lines: list[str], columns: tuple[str, ...]) -> tuple[int, list[str], str]:
@@ -75,7 +78,7 @@ def numbers(table: list[CsvRow], columns: tuple[str, ...]) -> list[list[float]]:
 def _parse_number(row: CsvRow, column: str) -> float:
     cell = row.cells.get(column, "")
     try:
-        value = float(cell)
+        value = float(cell.replace(row.decimal_mark, "."))
     except ValueError:
         value = math.nan
     if not math.isfinite(value):

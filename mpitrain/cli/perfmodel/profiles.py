@@ -17,6 +17,7 @@ from mpitrain.utils import textfile
 
 FOLDER = Path(__file__).parent / "profiles"
 COLUMNS = ("name", "nbytes", "forward", "backward")
+THOUSANDS = re.compile(r"\d+[.,]\d{3}")
 MAX_NBYTES = 1 << 40  # of all layers; a simulation takes time and memory in proportion
 MAX_SECONDS = 86400  # of one layer
 
@@ -118,8 +119,9 @@ def _layers(text):
     rows = list(csv_reader.rows(text, COLUMNS))
     numbers = csv_reader.numbers(rows, COLUMNS[1:])
     for row, (nbytes, *seconds) in zip(rows, numbers, strict=True):
-        if not nbytes.is_integer():
-            raise UsageError(f"{row.where}: nbytes={row.cells['nbytes']!r}: give whole bytes")
+        if not nbytes.is_integer() or THOUSANDS.fullmatch(row.cells["nbytes"]):
+            raise UsageError(f"{row.where}: nbytes={row.cells['nbytes']!r}: give whole bytes, "
+                             "without a thousands separator")
         if min(nbytes, *seconds) < 0:
             raise UsageError(f"{row.where}: {row.cells} has a number below 0")
         if max(seconds) > MAX_SECONDS:
