@@ -78,7 +78,7 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
             compressor="auto",
         )
         code = next(iter(opt.coordinator.method.communication.codecs.values()))
-        clocks.step = lambda: 1 + comm.rank if code.pays != pays else 0.5
+        clocks.step = lambda: 1 + comm.rank if code.is_active != pays else 0.5
         sent = []
         for step in range(4 + TRIAL_STEPS * TRIALS + 6):
             opt.zero_grad()
@@ -87,7 +87,7 @@ def test_ranks_choose_alike_and_keep_one_model(monkeypatch, pays):
             ).square().mean().backward()
             opt.step()
             sent.append(opt.traffic.sent)
-        return code.pays, sent[-1] - sent[-2], net.weight.detach().clone()
+        return code.is_active, sent[-1] - sent[-2], net.weight.detach().clone()
 
     found = threaded.run(3, program)
     dense = 2 * 2 / 3 * 4 * 64 * 64

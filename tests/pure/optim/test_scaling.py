@@ -85,13 +85,13 @@ class FirstRank(threaded.Comm):
 
     def __init__(self, size):
         super().__init__(threaded.Rendezvous(size, False, 1), 0, range(size))
-        self._engine = Engine(InstantRunner(), 10, background=False)
-        self._caller = Caller(self._engine, 0, size, self.nodes, lambda *_: "ring")
+        self.engine = Engine(InstantRunner(), 10, background=False)
+        self.caller = Caller(self.engine, 0, size, self.nodes, lambda *_: "ring")
         self.control = Control(self.lane("control"), [])
 
     def lane(self, name):
-        self._engine.lanes.append(Lane(self._engine, name, name))
-        return GroupLane(self, self._engine.lanes[-1], name)
+        self.engine.lanes.append(Lane(self.engine, name, name))
+        return GroupLane(self, self.engine.lanes[-1], name)
 
     def broadcast(self, x, root=0):
         return x
