@@ -391,7 +391,7 @@ class Sampler(torch.utils.data.Sampler):
         else:
             epoch, consumed = self._plain.current()
             then = self._then(epoch)
-            more = {"catch_up": False} if self._pace.steps_inside else {}
+            more = {"catch_up": False} if self._pace.may_pass_for_epochs(epoch) else {}
         more = {"then": then.value, **more}
         if self._weights is not None:
             more["weights"] = self._weights.digest
@@ -417,7 +417,7 @@ class Sampler(torch.utils.data.Sampler):
         """Restore the position from `state`, which may come from another number of ranks."""
         self.check_state_dict(state)
         epoch, start, pace = state["epoch"], state["consumed"], self._pace
-        pace.load(steps_inside=not state.get("catch_up", True))
+        pace.load(epoch, may_pass_for_epochs=not state.get("catch_up", True))
         then = Then(state.get("then", "step" if not start and pace.lacks_a_step(epoch) else ""))
         self._exact, self._generator = state.get("explicit", False), None
         self._may_drop |= epoch > 0 or start > 0  # it has served training

@@ -92,6 +92,10 @@ class SchedulerTracker:
             return Then.STEP
         return Then.NOTHING if has_loop_ended or has_stepped else Then.NEXT
 
+    def may_pass_for_epochs(self, epoch: int) -> bool:
+        """Return whether it steps within loops, but so seldom that its count does not show it."""
+        return self.steps_inside and not self._is_ahead_of(epoch)
+
     def lacks_a_step(self, epoch: int) -> bool:
         """Return whether it has made a step after each epoch before `epoch` but the last."""
         last_epoch, cycle_position = self._position()
@@ -100,9 +104,10 @@ class SchedulerTracker:
 
     # -- in a resume, in the order of the calls --------------------------------------------------
 
-    def load(self, steps_inside: bool) -> None:
-        """Note the scheduler as a checkpoint has restored it."""
-        self.due, self.steps_inside = Then.NOTHING, steps_inside
+    def load(self, epoch: int, may_pass_for_epochs: bool) -> None:
+        """Note the scheduler as a checkpoint of `epoch` has restored it."""
+        self.due = Then.NOTHING
+        self.steps_inside = may_pass_for_epochs or self._is_ahead_of(epoch)
         self._seen = self._waited = self._top = None
         self._loaded_position, self._loaded_rates = self._position(), self._rates()
 
@@ -172,6 +177,10 @@ class SchedulerTracker:
             warn(f"{text}. To resume exactly, {remedy}", ResultWarning)
 
     # -- the scheduler's values ------------------------------------------------------------------
+
+    def _is_ahead_of(self, epoch: int) -> bool:
+        """Return whether it has made more steps than one at the top of each epoch would give."""
+        return self._position()[0] > epoch + 1
 
     def _has_moved(self) -> bool:
         return self._position() != self._loaded_position
