@@ -38,7 +38,8 @@ class StopHandler:
 
     def restore(self) -> None:
         """Put the previous handler back, unless another one has replaced this."""
-        if signal.getsignal(self._number) is self:
+        is_installed = signal.getsignal(self._number) is self
+        if is_installed:
             signal.signal(self._number, self._previous)
 
 

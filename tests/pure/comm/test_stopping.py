@@ -195,7 +195,9 @@ def test_should_save_follows_should_stop(tmp_path):
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_later_ending_keeps_the_request_its_reason_and_the_channel(size):
+def test_a_later_ending_keeps_the_request_its_reason_and_the_channel(monkeypatch, size):
+    monkeypatch.delenv("MPITRAIN_RUN_DIR")  # or the file `stop` would supply the reason
+
     def program(comm):
         mt.Ending(comm, time_limit=1, signals=False)
         answers = [mt.should_stop(comm) for _ in range(3)]
