@@ -362,7 +362,7 @@ class Coordinator(EntryPoint):
     def pin_buckets(self) -> None:
         communication = self.method.communication
         comm = communication.gradient_comm
-        sum_order_varies = comm.size > 2 and not getattr(comm, "reproducible", False)
+        sum_order_varies = comm.size > 2 and not comm.reproducible
         if communication.codecs or sum_order_varies:
             self.autotuner.pin()
 

@@ -67,7 +67,7 @@ def check_ranks(arguments: Arguments, comm: Comm) -> None:
     synchronizer = options["synchronizer"]
     traits = traits_of(synchronizer)
     traits.check(comm.size, options["compressor"])
-    if getattr(comm, "single_queue", False) and not traits.same_order:
+    if comm.single_queue and not traits.same_order:
         raise UsageError(
             f"synchronizer={synchronizer!r} communicates in a different order on each rank, which "
             "this process group cannot: leave out waits, or use mpitrain's backend"

@@ -24,8 +24,8 @@ class Channels:
         self._cleanup = cleanup
         self._mpi_only = mpi_only
         self.before_release = ExitStack()
-        self.single_queue: bool = getattr(comm, "single_queue", False)
-        has_nccl = on_device and getattr(comm, "device_backend", "mpi") == "nccl"
+        self.single_queue: bool = comm.single_queue
+        has_nccl = on_device and comm.device_backend == "nccl"
         self.over_nccl = has_nccl and (self.single_queue or not mpi_only)
 
     def open(self, name: str, comm: Comm | None = None, **options: Any) -> Any:

@@ -187,7 +187,7 @@ class Communication:
     ) -> CompressedTransport:
         assert self._pipeline is not None
         comm = self.comm
-        fixed_order = getattr(comm, "reproducible", False)
+        fixed_order = comm.reproducible
         context = RankContext(comm.rank, comm.size, reproducible=fixed_order)
         codec = dominant_compressor(self.codecs, self._params)
         transport = CompressedTransport(
@@ -251,8 +251,8 @@ class Communication:
 
 
 def may_split_by_node(comm: Comm) -> bool:
-    is_reproducible = getattr(comm, "reproducible", False)  # results must not depend on the nodes
-    return getattr(comm, "can_split", True) and not is_reproducible
+    is_reproducible = comm.reproducible  # results must not depend on the nodes
+    return comm.can_split and not is_reproducible
 
 
 def _compresses_between_nodes(comm: Comm, options: Options) -> bool:
