@@ -24,25 +24,27 @@ class PositionedLoader:
         self, loader: Any, epoch: Callable[[], int], batches_done: Callable[[], int]
     ) -> None:
         if isinstance(loader, PositionedLoader):  # a CombinedLoader keeps it for the next reload
-            loader = loader._loader
-        vars(self).update(_loader=loader, _epoch=epoch, _batches_done=batches_done, _skipped=0)
+            loader = loader.unpositioned
+        vars(self).update(unpositioned=loader, _epoch=epoch, _batches_done=batches_done, _skipped=0)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._loader, name, value)  # Lightning sets `worker_init_fn`
+        setattr(self.unpositioned, name, value)  # Lightning sets `worker_init_fn`
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_loader"), name)
+        return getattr(object.__getattribute__(self, "unpositioned"), name)
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return len(self.unpositioned)
 
     def __iter__(self) -> Iterator[Any]:
-        if has_our_sampler(self._loader):  # Lightning does not set the epoch of a batch sampler
-            self._loader.batch_sampler.set_epoch(self._epoch())
-        batches, count = self._loader, self._batches_done() - self._skipped
+        if has_our_sampler(
+            self.unpositioned
+        ):  # Lightning does not set the epoch of a batch sampler
+            self.unpositioned.batch_sampler.set_epoch(self._epoch())
+        batches, count = self.unpositioned, self._batches_done() - self._skipped
         if count > 0:
             with rng.preserved():  # starting an iterator draws a seed, and skipping may draw more
-                batches, skipped = _skip(self._loader, count)
+                batches, skipped = _skip(self.unpositioned, count)
             # The shorter of several loaders ends here. If Lightning cycles it, the rest is skipped.
             vars(self)["_skipped"] += count - count % max(skipped, 1)
         yield from batches

@@ -179,7 +179,7 @@ def add_loaders(settings: FitSettings, trainer: Any) -> None:
 def _inspect_loader(loader: Any) -> _LoaderParts:
     """Return the parts of a loader without our wrapper and Lightning's. It runs no user code."""
     if type(loader) is PositionedLoader:
-        loader = loader._loader
+        loader = loader.unpositioned
     batch_sampler = attribute(loader, "batch_sampler")
     if batch_sampler is None:
         sampler = attribute(loader, "sampler")
