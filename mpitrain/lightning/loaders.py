@@ -37,9 +37,8 @@ class PositionedLoader:
         return len(self.unpositioned)
 
     def __iter__(self) -> Iterator[Any]:
-        if has_our_sampler(
-            self.unpositioned
-        ):  # Lightning does not set the epoch of a batch sampler
+        # Lightning does not set the epoch of a batch sampler.
+        if has_our_sampler(self.unpositioned):
             self.unpositioned.batch_sampler.set_epoch(self._epoch())
         batches, count = self.unpositioned, self._batches_done() - self._skipped
         if count > 0:

@@ -11,7 +11,7 @@ from tests.test_architecture import modules, nodes
 
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 PROBES = ("getattr", "hasattr", "setattr")
-OF_PYTHON = {"_replace", "_make", "_exit", "_args", "_target", "_handle"}
+OF_PYTHON = {"_replace", "_asdict", "_make", "_exit", "_args", "_target", "_handle"}
 # These modules read other libraries' private names, which test_private_names.py checks.
 OF_LIBRARIES = {module.removeprefix("mpitrain.") for module, _ in LIBRARIES.values()}
 
