@@ -58,7 +58,7 @@ from mpitrain.errors import (
 )
 from mpitrain.runtime import handled, launch, steps
 from mpitrain.utils import filesystem
-from mpitrain.utils.checkpointable import HasStateDict, checkpointable
+from mpitrain.utils.checkpointable import HasStateDict, checkpointable, traits_of
 from mpitrain.utils.dtensors import reshard
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.refusals import refuse
@@ -706,6 +706,9 @@ class Checkpoints:
 
     def _begin_call(self, parts: Parts) -> Parts:
         """Reshard the model, and join torch's other ranks if needed; return the whole record."""
+        for item in parts.optimizer, *parts.state.values():
+            if traits_of(item).asynchronous:  # other ranks' steps wait for this one until then
+                checkpointable(item).finish_updates()
         self._dropped |= parts.dropped
         reshard(parts.model)
         self._claims.rank = ranks.own_rank()

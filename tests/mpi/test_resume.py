@@ -9,6 +9,7 @@ import mpitrain as mt
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 
 
+@pytest.mark.many_ranks  # only there can one rank need a step of two that save
 @pytest.mark.parametrize("synchronizer", ["asp", "backup"])
 def test_asynchronous_ranks_train_on_each_of_their_batches_once(comm, shared_path, synchronizer):
     length, seen = 40 * comm.size, []
