@@ -31,8 +31,8 @@ from mpitrain.gradients.pending import Pending
 class Joining:
     """What `join` needs to know between the steps of one optimizer."""
 
-    def __init__(self, optimizer, gradients, comm, model, rounds, companions):
-        self._companions = companions
+    def __init__(self, optimizer, gradients, comm, model, rounds, scheduler_sync):
+        self._scheduler_sync = scheduler_sync
         self._optimizer = optimizer  # the wrapped one, for its options
         self._gradients = gradients
         self._comm = comm
@@ -103,9 +103,9 @@ class Joining:
         if min(steps) < max(steps):
             leader = steps.index(max(steps))
             stands = self._comm.broadcast_object(
-                self._companions.state() if self._comm.rank == leader else None, leader)
+                self._scheduler_sync.state() if self._comm.rank == leader else None, leader)
             if actions["count"](max(steps)) != steps[self._comm.rank]:
-                self._companions.load(*stands)
+                self._scheduler_sync.load(*stands)
 
     # -- ranks that train ------------------------------------------------------------------------
 
@@ -204,7 +204,7 @@ class Joining:
         while self._known_leaders():
             leads = self._leaders[0] == self._comm.rank
             cleared = self.cleared or all(param.grad is None for param in self._gradients.params)
-            leader, action, payload = self._hear("leave", (self._companions.state(), cleared)
+            leader, action, payload = self._hear("leave", (self._scheduler_sync.state(), cleared)
                                                  if leads else None)
             if action == "pass":
                 self._pass(payload, actions)
@@ -219,7 +219,7 @@ class Joining:
                 actions[action](*payload)
         if behind:
             state, cleared = last
-            self._companions.load(*state)
+            self._scheduler_sync.load(*state)
             if cleared:  # or the next backward would add to the gradients of the last step
                 actions["zero_grad"]()
 
