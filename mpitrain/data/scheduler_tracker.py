@@ -11,6 +11,7 @@ Each warns at the first batch, unless the program has stepped the scheduler itse
 does too, because a scheduler that steps less often than once an epoch can have the same count.
 """
 
+import copy
 import enum
 import inspect
 from typing import Any
@@ -155,7 +156,7 @@ class SchedulerTracker:
     def _make_up_step(self) -> None:
         """Step the scheduler. A rate that the program has set since the load stays."""
         own_rates = [
-            (group, group["lr"])
+            (group, copy.deepcopy(group["lr"]))  # a step changes a tensor in place
             for group, loaded in zip(self._groups(), self._loaded_rates, strict=False)
             if float(group["lr"]) != loaded
         ]

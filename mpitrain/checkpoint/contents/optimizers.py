@@ -54,8 +54,8 @@ class SavedOptimizers(OptimizerList, Checkpointable):
         return CheckpointTraits(communicates=True, asynchronous=asynchronous)
 
     def finish_updates(self) -> None:
-        for member in self._distributed().values():
-            member.finish_updates()
+        for member in self.members:
+            checkpointable(member).finish_updates()
 
     def pin_buckets(self) -> None:
         for member in self._distributed().values():

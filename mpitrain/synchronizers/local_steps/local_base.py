@@ -64,7 +64,10 @@ class LocalMethod(ABC):
         return self.in_sync
 
     def snapshot(self) -> None:  # noqa: B027
-        """Record the parameters, which are equal on all ranks, before the first local step."""
+        """Record the parameters, which are equal on all ranks, before the first local step.
+
+        It is called again after `finish` and after a load, but not in each round.
+        """
 
     def update(self, step: Step, closure: Closure) -> Any:
         """Update the parameters, and return the result of step(closure). Local."""
@@ -192,7 +195,8 @@ class LocalRounds(Rounds):
         summary = self._exchange_status(event) if needs_status else None
         with self._on_exact_weights():
             self._method.run(event, summary)
-        self._timer.end_event()
+        if needs_status:  # the ranks have waited for each other, so a new stretch of steps begins
+            self._timer.end_event()
 
     def _end_round(self) -> bool:
         """Return False if other ranks have ended their loop, and wait until this rank has too."""

@@ -60,7 +60,7 @@ class Run:
     def learn(self, batch):
         self.optimizer.step()
         self.step += 1
-        self.rates.append(self.optimizer.param_groups[0]["lr"])
+        self.rates.append(float(self.optimizer.param_groups[0]["lr"]))
         self.batches.append(batch.tolist())
 
     def may_stop(self):
@@ -280,13 +280,14 @@ def test_a_larger_batch_that_leaves_none_in_the_epoch_keeps_the_rate(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore::mpitrain.errors.ResultWarning")
-def test_a_rate_that_the_program_sets_after_the_load_stays(tmp_path):
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+def test_a_rate_that_the_program_sets_after_the_load_stays(tmp_path, kind):
     def program(run):
-        run.optimizer.param_groups[0]["lr"] = 7.0
+        run.optimizer.param_groups[0]["lr"] = kind(7.0)
         per_epoch(run)
 
     start(per_epoch, tmp_path, stop=BATCHES)
-    assert start(program, tmp_path).rates == [7.0] * BATCHES + [1 / 3] * BATCHES
+    assert start(program, tmp_path).rates == pytest.approx([7.0] * BATCHES + [1 / 3] * BATCHES)
 
 
 @pytest.mark.parametrize("stop, message", [(2, "in the middle of epoch 0"), (4, "is left out")])

@@ -339,6 +339,15 @@ def test_a_closed_optimizer_is_its_inner_one_and_none_is_pickled():
     torch.testing.assert_close(opt.full_state_dict()["state"], opt.inner.state_dict()["state"])
 
 
+def test_a_closed_optimizer_is_not_saved_alone_or_in_a_list(tmp_path):
+    ((_, opt, net),) = trained(1, 1)
+    opt.close()
+    with mt.Checkpoints(tmp_path, comm="self") as checkpoints:
+        for optimizer in opt, [opt]:
+            with pytest.raises(UsageError, match="is closed"):
+                checkpoints.save(1, model=net, optimizer=optimizer)
+
+
 def test_one_sharded_number_is_clipped_and_no_other_communicator_takes_it():
     def program(comm):
         net = torch.nn.Linear(1, 1, bias=False)

@@ -3,7 +3,7 @@
 import copy
 import pickle
 import warnings
-from contextlib import nullcontext
+from contextlib import contextmanager
 from math import sqrt
 from unittest.mock import Mock
 
@@ -513,19 +513,26 @@ def test_models_of_16_bits_end_equal(synchronizer):
     assert all(gain > 0 for _, gain in found)
 
 
-def test_who_waits_for_a_long_round_excuses_the_others():
+@pytest.mark.parametrize("synchronizer", [mt.LocalSGD(every=4), mt.CoCoD(every=4)], ids=repr)
+def test_who_waits_for_a_long_round_excuses_the_others(synchronizer):
     def program(comm):
-        told = []
-        comm.timeout, comm.announce = 1e-9, lambda what: told.append(what) or nullcontext()
+        told, active = [], []
+
+        @contextmanager
+        def announce(what):
+            told.append(what)
+            active.append(what)
+            yield
+            active.remove(what)
+
+        comm.timeout, comm.announce = 1e-9, announce
         net = network()
-        opt = mt.DistributedOptimizer(
-            sgd(net.parameters()), net, comm, synchronizer=mt.LocalSGD(every=4)
-        )
+        opt = mt.DistributedOptimizer(sgd(net.parameters()), net, comm, synchronizer=synchronizer)
         for _ in range(9):
             opt.step()
-        return told.count("a round of local steps")
+        return told.count("a round of local steps"), len(active)
 
-    assert run(2, program) == [2, 2]
+    assert run(2, program) == [(2, 1), (2, 1)]
 
 
 @pytest.mark.filterwarnings("error")
