@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from mpitrain.errors import Diverged
+from mpitrain.utils.checkpointable import optimizer_slots
 from mpitrain.utils.dtensors import shard_of
 from mpitrain.utils.subclasses import data_of, is_wrapper
 from mpitrain.utils.torch_compat import unwrapped_name
@@ -37,7 +38,7 @@ def _find_local_nan(model: torch.nn.Module, optimizers: Iterable[Any]) -> str:
         if holds_nan(param):
             return f"parameter {unwrapped_name(name)!r}"
     for optimizer in optimizers:
-        states = getattr(optimizer, "state", None)
+        states = optimizer_slots(optimizer)
         for param, state in states.items() if isinstance(states, Mapping) else ():
             if getattr(param, "requires_grad", True) and holds_nan(state):
                 return OPTIMIZER_STATE

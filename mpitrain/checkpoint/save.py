@@ -1,6 +1,6 @@
 """The phases in which the ranks turn their `Parts` into a checkpoint file. All are collective.
 
-    agree_on_state   each rank reads its objects; the ranks compare what they have read
+    agree_on_state   the ranks end their round, read their objects, and compare what they have read
     plan_file        rank 0 checks the free space, and chooses a temporary name
     write_file       rank 0 creates the file; each rank writes and fsyncs its blocks; rank 0 adds
                      the checksums and renames the file

@@ -119,6 +119,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         shard_state: With "dear", False keeps the whole optimizer state on every rank.
         check_every: Compare all parameters bitwise between ranks every so many steps; 0 for never.
             With local steps, the comparison waits for the end of the round, or of a `join` block.
+            Replicas that overlap their exchange with training are not equal then, nor compared.
         buffers: How persistent buffers stay equal: "broadcast" from rank 0 as in DDP, "mean" for
             floating-point ones, or "local". This happens at the end of backward, or in `step`
             for a buffer that another backward still needs.

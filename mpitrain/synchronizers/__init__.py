@@ -8,6 +8,7 @@ The machinery is in folders:
 
     local_steps/     the machinery of rounds; begin at `local_base`
     divided/         divides their state among the ranks of a node
+    lean/            what LeanDiLoCo adds to them
     inner/           keeps the wrapped optimizer, schedulers and GradScaler right meanwhile
     asynchronous/    the machinery of ASP, Backup, Stale, SSP and LASG
     decentralized/   the graphs and exchanges of Gossip

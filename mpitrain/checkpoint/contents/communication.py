@@ -1,8 +1,7 @@
 """Saves and loads the `CommunicationState` of an optimizer.
 
-What is in rows, say the residual of error feedback of a bucket, becomes a dataset of shape (world,
-n). On another number of ranks every rank gets the mean of the rows: the mean over the ranks, which
-is what the updates lack, is then the same.
+The method's state is in its "plan". Its "rows", which no built-in method has, become datasets of
+shape (world, n). On another number of ranks every rank gets the mean of the rows.
 """
 
 import torch

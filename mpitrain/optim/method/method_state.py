@@ -295,7 +295,7 @@ class MethodState:
             )
         state = self.collect()
         for kind in {kind for kind, _ in self.template}.intersection(CARRIED):
-            # DCP then loads the count into a new state, for `_warn_if_incomplete`.
+            # DCP then loads the count into a new state, for `_check_complete`.
             state["kept"].setdefault(kind, {}).setdefault(STEPS_KEY, torch.tensor(0, device="cpu"))
         if self._empty_kinds(state):
             state[INCOMPLETE] = {}

@@ -75,7 +75,7 @@ class Fragment:
             if not apply:
                 return
 
-            # 3. The outer step, and 4. the write back to anchors and parameters, in one pass.
+            # 3. The outer step, and 4. the write back to anchors and parameters.
             if self._is_final:
                 outer.finish(replica)
             else:

@@ -106,10 +106,6 @@ class Replica:
             for kind, view in zip(self.arena.kinds, self._views, strict=True)
         ]
 
-    def frozen(self) -> list[torch.Tensor]:
-        """Return the views of `flats` whose parameters are frozen, for users' outer updates."""
-        return [slot.view for slot in self.arena.slots if not slot.param.requires_grad]
-
     def anchors_by_index(self) -> dict[int, torch.Tensor]:
         anchors = [param.detach() for param in self.params] if self._swapped else self._anchor_views
         return dict(zip(self.indices, anchors, strict=True))
