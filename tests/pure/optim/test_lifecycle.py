@@ -343,7 +343,7 @@ def test_a_closed_optimizer_is_not_saved_alone_or_in_a_list(tmp_path):
     ((_, opt, net),) = trained(1, 1)
     opt.close()
     with mt.Checkpoints(tmp_path, comm="self") as checkpoints:
-        for optimizer in opt, [opt]:
+        for optimizer in opt, [opt, sgd([torch.zeros(1, requires_grad=True)])]:
             with pytest.raises(UsageError, match="is closed"):
                 checkpoints.save(1, model=net, optimizer=optimizer)
 
