@@ -11,7 +11,7 @@ It misses differences that cancel within a column, such as two elements that hav
 
 import zlib
 from collections.abc import Iterator, Sequence
-from ctypes import CDLL, c_int64, c_uint32, c_void_p
+from ctypes import CDLL, c_int64, c_uint8, c_uint32, c_void_p
 from functools import cache
 
 import numpy
@@ -61,7 +61,9 @@ def _host_bytes(tensor: Tensor) -> Iterator[memoryview]:
     tensor = tensor.int_repr() if tensor.is_quantized else plain_values(tensor)
     data = _flatten(tensor.resolve_conj().resolve_neg()).view(torch.uint8)
     for part in [data] if data.is_cpu else data.split(BLOCK_BYTES):
-        yield part.cpu().numpy().data
+        on_host = part.cpu()
+        # After `numpy()`, torch would refuse to resize the program's tensor.
+        yield memoryview((c_uint8 * on_host.numel()).from_address(on_host.data_ptr()))
 
 
 def _checksums(buffer: Buffer) -> list[int]:

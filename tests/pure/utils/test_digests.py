@@ -48,3 +48,9 @@ def test_an_unknown_digest_is_not_known_to_differ():
     assert differing_ranks([0, None, 1, 0, 2]) == [2, 4]
     assert differing_ranks([0, 1, 1], reference=1) == [0]
     assert differing_ranks([None, 1, 2]) == []
+
+
+def test_a_tensor_can_be_resized_after_its_digest():
+    tensor = torch.ones(4)
+    exact_digest(tensor)
+    assert tensor.resize_(4000).numel() == 4000
