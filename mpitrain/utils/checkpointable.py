@@ -153,7 +153,7 @@ def is_stateful(item: object) -> bool:
 
 def local_state(item: Any) -> Any:
     """Return an object's `state_dict()`, or a plain dict itself."""
-    return item.state_dict() if is_stateful(item) else item
+    return item.state_dict() if hasattr(item, "state_dict") else item
 
 
 def has_full_state(item: object) -> bool:

@@ -11,13 +11,14 @@ It misses differences that cancel within a column, such as two elements that hav
 
 import zlib
 from collections.abc import Iterator, Sequence
-from ctypes import CDLL, c_int64, c_uint8, c_uint32, c_void_p
+from ctypes import CDLL, c_int64, c_uint32, c_void_p
 from functools import cache
 
 import numpy
 import torch
 from torch import Tensor
 
+from mpitrain.utils.flatten import buffer_of
 from mpitrain.utils.native import load_library
 from mpitrain.utils.subclasses import data_of, is_quantized, plain_values
 
@@ -61,9 +62,7 @@ def _host_bytes(tensor: Tensor) -> Iterator[memoryview]:
     tensor = tensor.int_repr() if tensor.is_quantized else plain_values(tensor)
     data = _flatten(tensor.resolve_conj().resolve_neg()).view(torch.uint8)
     for part in [data] if data.is_cpu else data.split(BLOCK_BYTES):
-        on_host = part.cpu()
-        # After `numpy()`, torch would refuse to resize the program's tensor.
-        yield memoryview((c_uint8 * on_host.numel()).from_address(on_host.data_ptr()))
+        yield buffer_of(part.cpu())
 
 
 def _checksums(buffer: Buffer) -> list[int]:

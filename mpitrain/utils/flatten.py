@@ -4,7 +4,9 @@ Memory that a tensor repeats (`expand`, `unfold`) is sent and written only once.
 """
 
 from collections.abc import Iterable, Iterator
+from types import SimpleNamespace
 
+import numpy
 import torch
 from torch import Tensor
 
@@ -64,3 +66,13 @@ def memory_of(tensor: Tensor) -> Tensor:
     if 0 < extent < tensor.numel():  # overlapping windows
         return tensor.as_strided((extent,), (1,))
     return tensor
+
+
+def buffer_of(tensor: Tensor) -> memoryview:
+    """Return the bytes of a contiguous CPU tensor."""
+    flat = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    if type(flat) is not Tensor or not flat.data_ptr():
+        return flat.numpy().data
+    # numpy() would forbid every later resize_(), which the observers of quantization need.
+    array = {"shape": (len(flat),), "typestr": "|u1", "data": (flat.data_ptr(), False)}
+    return numpy.asarray(SimpleNamespace(__array_interface__=array, owner=flat)).data

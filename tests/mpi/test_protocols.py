@@ -52,6 +52,6 @@ def test_threaded_ranks_satisfy_the_protocols():
     assert threaded.run(2, check) == [[], []]
 
 
-def test_one_process_is_a_group_without_tensor_collectives():
+def test_one_process_is_a_group_without_channels():
     assert lacks(Alone(), protocols.Group) == []
-    assert {"all_reduce", "nodes"} <= set(lacks(Alone(), protocols.Comm))
+    assert {"all_gather", "lane"} <= set(lacks(Alone(), protocols.Comm))

@@ -19,7 +19,7 @@ def exact(request, comm):
     from mpi4py import MPI
 
     environment = config.environment({"MPITRAIN_EXECUTOR": request.param})
-    engine = world.engine(MPI, comm.mpi, comm.nodes, 60, environment)
+    engine = world._engine(MPI, comm.mpi, comm.nodes, 60, environment)
     yield Communicator(comm.mpi, engine, comm.nodes, timeout=60, reproducible=True)
     engine.drain()
     comm.barrier()

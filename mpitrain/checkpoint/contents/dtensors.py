@@ -6,16 +6,15 @@ The file holds whole tensors, so its contents do not depend on the mesh. `gather
 import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-import numpy
 import torch
 from torch import Tensor
 
 from mpitrain.checkpoint.writing.collective import pieces
 from mpitrain.errors import UsageError
 from mpitrain.utils.dtensors import empty_like, is_dtensor, shard_of
+from mpitrain.utils.flatten import buffer_of
 from mpitrain.utils.subclasses import data_of, is_opaque, is_wrapper
 
 READ_BYTES = 1 << 23  # the buffer for a shard that is not contiguous in the file or in host memory
@@ -154,26 +153,16 @@ def fill(tensor: Any, name: str, read: Callable[[memoryview, int], None]) -> Non
         local.detach().copy_(local_tensor(values))
         return
     if len(bounds) == box.numel and local.is_cpu and local.is_contiguous():
-        read(memory_of(local), bounds.start * itemsize)
+        read(buffer_of(local), bounds.start * itemsize)
         return
     buffer = torch.empty(min(len(bounds), READ_BYTES // itemsize), dtype=local.dtype, device="cpu")
     for lo in bounds[:: len(buffer)]:
         hi = min(lo + len(buffer), bounds.stop)
         parts = list(overlaps(shape, lo, hi, box))
         if parts:
-            read(memory_of(buffer[: hi - lo]), lo * itemsize)
+            read(buffer_of(buffer[: hi - lo]), lo * itemsize)
         for part, outer, offset in parts:
             local[part.slices(box)].copy_(view_of(buffer, part, outer, offset))
-
-
-def memory_of(tensor: Tensor) -> memoryview:
-    """Return the bytes of a contiguous CPU tensor."""
-    flat = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
-    if type(flat) is not Tensor or not flat.data_ptr():
-        return flat.numpy().data
-    # numpy() would forbid every later resize_(), which the observers of quantization need.
-    array = {"shape": (len(flat),), "typestr": "|u1", "data": (flat.data_ptr(), False)}
-    return numpy.asarray(SimpleNamespace(__array_interface__=array, owner=flat)).data
 
 
 def empty_slot(param: Any, slot: str, saved: Tensor, current: object) -> Tensor | None:

@@ -3,10 +3,11 @@
 import numpy
 import torch
 
-from mpitrain.checkpoint.contents.dtensors import is_dtensor, memory_of
+from mpitrain.checkpoint.contents.dtensors import is_dtensor
 from mpitrain.checkpoint.format import bulk
 from mpitrain.checkpoint.format.dtypes import dtype_name
 from mpitrain.errors import UsageError
+from mpitrain.utils.flatten import buffer_of
 from mpitrain.utils.subclasses import is_wrapper, values_of
 
 
@@ -34,7 +35,7 @@ def bytes_of(tensor, lo, hi):
         tensor = numpy.ascontiguousarray(tensor)
         return memoryview(tensor.reshape(-1).view(numpy.uint8))[lo:hi]
     if type(tensor) is torch.Tensor and _plain(tensor):  # half as many calls of torch
-        return memory_of(tensor)[lo:hi]
+        return buffer_of(tensor)[lo:hi]
     flat = tensor.detach().resolve_conj().resolve_neg().reshape(-1)
     size = flat.element_size()
     part = flat[lo // size:hi // size].cpu().contiguous()  # flat may still have strides

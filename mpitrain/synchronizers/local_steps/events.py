@@ -22,7 +22,7 @@ _NAMES: tuple[EventName, ...] = get_args(EventName)
 class Event(NamedTuple):
     """What the ranks do together after a local step.
 
-    Args:
+    Attributes:
         name: "send" launches an exchange, and "apply" applies a delayed one. "end_round" lets a
             request to save or stop take effect. `EventName` lists the others.
         fragment: Which part of the parameters, if a method sends them in several.
