@@ -70,6 +70,8 @@ def memory_of(tensor: Tensor) -> Tensor:
 
 def buffer_of(tensor: Tensor) -> memoryview:
     """Return the bytes of a contiguous CPU tensor."""
+    if not tensor.numel():
+        return memoryview(bytearray())
     flat = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
     if type(flat) is not Tensor or not flat.data_ptr():
         return flat.numpy().data

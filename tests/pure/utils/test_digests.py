@@ -50,7 +50,8 @@ def test_an_unknown_digest_is_not_known_to_differ():
     assert differing_ranks([None, 1, 2]) == []
 
 
-def test_a_tensor_can_be_resized_after_its_digest():
-    tensor = torch.ones(4)
+@pytest.mark.parametrize("count", [0, 4])
+def test_a_tensor_can_be_resized_after_its_digest(count):
+    tensor = torch.ones(count)
     exact_digest(tensor)
     assert tensor.resize_(4000).numel() == 4000
