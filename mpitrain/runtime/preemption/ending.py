@@ -168,9 +168,9 @@ class Ending:
         Args:
             earlier: That of an earlier part of the same run, whose requests still hold.
         """
-        previous = comm.control.ending
-        ending = cls.of(comm)
-        if ending is not previous:
+        ending: Ending | None = comm.control.ending
+        if ending is None or ending._is_closed:
+            ending = cls(comm, first=None, signals=False)
             ending._lifetime = _Lifetime.TRAINING
         if earlier is None or _is_notebook():
             ending._exchanged_at = -math.inf

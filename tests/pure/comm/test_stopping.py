@@ -218,3 +218,10 @@ def test_a_request_outlives_an_adapters_run_only_if_the_program_polls(monkeypatc
     assert run.should_stop()
     run.end_training(finished=False)
     assert mt.should_stop("self") == program_polls
+
+
+def test_a_run_that_follows_an_abandoned_one_restores_the_handlers():
+    comm, before = Alone(), signal.getsignal(signal.SIGUSR1)
+    mt.Ending.begin_training(comm)
+    mt.Ending.begin_training(comm).end_training(finished=False)
+    assert signal.getsignal(signal.SIGUSR1) == before
