@@ -18,6 +18,7 @@ from mpitrain.errors import PeerFailed
 from mpitrain.runtime import launch
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.requests import TICK, RequestReader, StopRequest
+from mpitrain.utils import gpu_threads
 
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # sent by a batch system before the time limit
 DEFER_SECONDS = 1.0  # how long a signal waits for the main thread to return from a collective
@@ -119,6 +120,7 @@ class Forwarder:
 
     def _watch(self) -> None:
         while not self._closed.wait(TICK) and not polling.active:
+            gpu_threads.bind()  # the garbage collector may free GPU objects in any thread
             request = self._read_request()
             if request is None:
                 continue

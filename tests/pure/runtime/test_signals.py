@@ -76,3 +76,14 @@ def test_the_job_polls_for_a_request_as_often_on_any_number_of_nodes(monkeypatch
             assert len(polls) - before == 4 + 1  # in a second: the first node, and one other
         outcome.ask(run_dir, outcome.REQUEUE, "warned")
         assert {request.verdict for request in tick()} == {outcome.REQUEUE}
+
+
+def test_the_forwarder_takes_the_ranks_gpu(tmp_path, monkeypatch):
+    bound = threading.Event()
+    monkeypatch.setattr("mpitrain.utils.gpu_threads.bind", bound.set)
+    monkeypatch.setattr(signals.polling, "active", False)
+    forwarder = signals.Forwarder(str(tmp_path), 1)
+    forwarder.start()
+    is_bound = bound.wait(10)
+    forwarder.close()
+    assert is_bound
