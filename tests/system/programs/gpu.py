@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 
 import torch
 
@@ -14,10 +15,16 @@ def begun():
     return mpi is not None and mpi.Is_initialized()
 
 
+def set_device(device):
+    """Record the program's call. mpitrain's own threads make theirs at any time."""
+    if threading.current_thread() is threading.main_thread():
+        taken.append((device, begun()))
+
+
 torch.cuda.is_available = lambda: True
 torch.cuda.device_count = lambda: count
 torch.cuda.is_initialized = lambda: False
-torch.cuda.set_device = lambda device: taken.append((device, begun()))
+torch.cuda.set_device = set_device
 
 import mpitrain  # noqa: E402
 
