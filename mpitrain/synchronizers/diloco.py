@@ -16,7 +16,7 @@ from mpitrain.synchronizers.divided.state import DividedMomentum
 from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
-from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentum, Velocity
+from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentum
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
 from mpitrain.synchronizers.local_steps.shards import Shards
 from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
@@ -176,28 +176,37 @@ class OuterSGD(OuterUpdate):
         if isinstance(self._velocity, OuterMomentum):
             self._velocity.gather(replicas)
 
+    def outer_steps(self, indices: Sequence[int]) -> list[OuterStep]:
+        """Return the settings of this round's step for each of these parameters."""
+        options = self._options
+        return [OuterStep(options.lr, options.momentum, options.nesterov)] * len(indices)
+
     def _compute_step(self, replica: Replica) -> list[OuterStep]:
         """Return each parameter's step, which the replica takes as it writes the weights back."""
         slots = replica.arena.slots
+        steps = self.outer_steps(replica.indices)
         if not self._options.momentum:
-            return [self._step_of(slot.param, slot.view, None) for slot in slots]
-        by_slot = zip(slots, self._velocity.pieces(replica.indices), strict=True)
+            return [_step_of(x.param, x.view, step) for x, step in zip(slots, steps, strict=True)]
+        by_slot = zip(slots, steps, self._velocity.pieces(replica.indices), strict=True)
         if self._shards is None:
-            return [self._step_of(slot.param, slot.view, pieces[0][1]) for slot, pieces in by_slot]
-        for slot, pieces in by_slot:
+            return [
+                _step_of(slot.param, slot.view, step._replace(velocity=pieces[0][1]))
+                for slot, step, pieces in by_slot
+            ]
+        for slot, step, pieces in by_slot:
             for where, velocity in pieces:
                 delta = flat_view(slot.view)[where]
-                self._step_of(slot.param, delta, velocity).compute(delta)
+                _step_of(slot.param, delta, step._replace(velocity=velocity)).compute(delta)
         self._shards.all_gather(replica.flats, "outer step")
         return [OuterStep()] * len(slots)
 
-    def _step_of(self, param: Tensor, delta: Tensor, velocity: Velocity | None) -> OuterStep:
-        """A frozen parameter takes the mean delta as it is, while its momentum goes on."""
-        options = self._options
-        if param.requires_grad:
-            return OuterStep(options.lr, options.momentum, options.nesterov, velocity)
-        if isinstance(velocity, Tensor):
-            torch.add(flat_view(delta), velocity, alpha=options.momentum, out=velocity)
-        elif velocity is not None:
-            OuterStep(momentum=options.momentum, velocity=velocity).compute(delta.clone())
-        return OuterStep()
+
+def _step_of(param: Tensor, delta: Tensor, step: OuterStep) -> OuterStep:
+    """A frozen parameter takes the mean delta as it is, while its momentum goes on."""
+    if param.requires_grad:
+        return step
+    if isinstance(step.velocity, Tensor):
+        torch.add(flat_view(delta), step.velocity, alpha=step.momentum, out=step.velocity)
+    elif step.velocity is not None:
+        OuterStep(momentum=step.momentum, velocity=step.velocity).compute(delta.clone())
+    return OuterStep()

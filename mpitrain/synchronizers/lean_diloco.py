@@ -29,9 +29,6 @@ class LeanDiLoCo:
     because it clears residuals and first moments. A single replica trains as without it.
     Memory: 1.5 copies of the parameters, which the ranks of a replica divide.
 
-    Call `synchronize()` on all ranks before you write to the weights. Otherwise the write counts as
-    a delta, and the outer momentum applies it several times.
-
     **Conversion.** Adam and Muon divide by the size of one replica's gradient, which exceeds that
     of the mean gradient. Their steps must therefore grow by the noise s: the norm of a replica's
     delta over that of the mean delta. For n replicas, s is between 1 and the root of n. It is

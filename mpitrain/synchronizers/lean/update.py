@@ -8,6 +8,8 @@ limit: a delta that alternates moves them 1.5 + 0.7 / 1.8 times as far, and from
 converge within a round would oscillate.
 """
 
+from collections.abc import Sequence
+
 from mpitrain.compressors.error_feedback import needs_residual_memory
 from mpitrain.compressors.narrow_residuals import NarrowResiduals
 from mpitrain.gradients.arena import Part
@@ -53,10 +55,9 @@ class LeanUpdate(OneBitUpdate):
         compressor = bucket_compressor(part)
         return self.synchronizes and compressor is not None and needs_residual_memory(compressor)
 
-    def _compute_step(self, replica: Replica) -> list[OuterStep]:
-        gains, steps = self._settings.outer_gains(), super()._compute_step(replica)
-        for number, slot in enumerate(replica.arena.slots):
-            if slot.param.requires_grad:
-                gain = gains.get(slot.index, UNCONVERTED_GAIN)
-                steps[number] = steps[number]._replace(gain=gain, lookahead=LOOKAHEAD)
-        return steps
+    def outer_steps(self, indices: Sequence[int]) -> list[OuterStep]:
+        gains, steps = self._settings.outer_gains(), super().outer_steps(indices)
+        return [
+            step._replace(gain=gains.get(index, UNCONVERTED_GAIN), lookahead=LOOKAHEAD)
+            for index, step in zip(indices, steps, strict=True)
+        ]
