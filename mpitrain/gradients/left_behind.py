@@ -20,7 +20,8 @@ import torch
 from mpitrain.utils import torch_compat
 from mpitrain.utils.torch_compat import disable_dynamo, eval_frame_callback, skip_code
 
-_HOOKS = (*torch_compat.FORWARD_HOOKS, torch_compat.STATE_DICT_HOOKS)
+_HOOKS = (*torch_compat.FORWARD_HOOKS, torch_compat.STATE_DICT_HOOKS,
+          torch_compat.STATE_DICT_POST_HOOKS)
 
 
 def before(module, function, beside=None):
@@ -40,6 +41,11 @@ def after(module, function):
 def on_read(module, function):
     """Call function(module, ...) before `module` is saved, copied or scripted; return a handle."""
     return _Handle(module, module.register_state_dict_pre_hook, _Hook(function, function))
+
+
+def on_state_dict(module, function):
+    """Call function(module, entries, prefix, ...) after each state_dict(); return a handle."""
+    return _Handle(module, module.register_state_dict_post_hook, _Hook(function))
 
 
 class LeftBehind:

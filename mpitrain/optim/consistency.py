@@ -248,6 +248,10 @@ class DriftCheck:
         checksum = exact_digest(data, *values) if data or values else 0
         return Sample(checksum, partial(self._report, sketches, data))
 
+    def drop_postponed(self) -> None:
+        """Forget a sample of weights that have turned out to differ for a good reason."""
+        self._postponed = None
+
     def expect_message(self, optimizer: torch.optim.Optimizer) -> None:
         """Note a fault if `optimizer` keeps stepping with gradients, yet nothing is sent."""
         self._steps[id(optimizer)] += 1

@@ -271,11 +271,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
         If nothing is pending, it costs one all-reduce of 64 bytes; with local steps, one pass over
         the parameters to compare their digests.
 
-        With local steps, call it before you write to the weights, as when you load a state dict or
-        merge an adapter, and write the same values on all ranks. Otherwise the write counts as
-        training, and the outer momentum of a DiLoCo applies it several times. In a `SharedRun`
-        it always counts as training.
-
         Args:
             gradients: False if `p.grad` will not be read, which saves "dear" an all-gather.
         """
@@ -516,6 +511,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._coordinator is None:
             return self.state_dict()
         method = self._coordinator.method
+        method.note_program_saves()
         method_state = method.full_state_dict()
         state_dict = self._note_if_empty(self._coordinator.update.full_state_dict())
         if method.is_plain:
@@ -537,12 +533,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def stateful(self) -> Stateful:
         """Return an object for another library's checkpoints, to save beside the model.
 
-        A save ends a round of local steps, so call `synchronize` before anything copies the
-        weights. It resumes exactly, and loads on any number of ranks. The state is stored as one
-        value, which each rank copies to host memory.
+        It resumes exactly, and loads on any number of ranks. The state is stored as one value,
+        which each rank copies to host memory. A save ends a round of local steps. If the program
+        has only copies of the weights from before that, the next step raises UsageError.
         """
 
         def state_dict() -> dict[str, Any]:
+            self.coordinator.method.note_program_saves()
             self.synchronize(gradients=False)
             self.coordinator.pin_buckets()
             state = self.full_state_dict()

@@ -1,12 +1,11 @@
 """DiLoCo: local steps, then an outer optimizer step on the mean parameter delta."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import SupportsFloat
 
 import torch
-from torch import Tensor
 
 from mpitrain.comm.metered import metered
 from mpitrain.gradients.arena import flat_view
@@ -16,7 +15,7 @@ from mpitrain.synchronizers.divided.state import DividedMomentum
 from mpitrain.synchronizers.local_steps.averaging import Averaging, OuterUpdate, Period
 from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.local_base import LocalRounds
-from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentum
+from mpitrain.synchronizers.local_steps.outer_momentum import KIND, OuterMomentum, Pieces
 from mpitrain.synchronizers.local_steps.replica import Flats, Replica
 from mpitrain.synchronizers.local_steps.shards import Shards
 from mpitrain.synchronizers.rounds import JobGroup, Rounds, Tools
@@ -35,9 +34,6 @@ class DiLoCo:
     with `momentum=1 - 1/ranks`. A single rank also takes the outer step. Memory: a copy of the
     parameters, another with `delay`, and the outer momentum. Sources: Douillard et al., DiLoCo
     (arXiv 2311.08105); Streaming DiLoCo (2501.18512).
-
-    Call `synchronize()` on all ranks before you write to the weights. Otherwise the write counts as
-    a delta, and the outer momentum applies it several times.
 
     With `delay=1`, a thread runs the exchange, which needs MPI's thread level "serialized" or
     higher. With `between="nodes"`, the outer momentum is not divided if there is no error feedback
@@ -135,6 +131,7 @@ class OuterSGD(OuterUpdate):
     def __init__(self, options: DiLoCo, tools: Tools, division: NodeDivision | None = None) -> None:
         super().__init__(division)
         self._options = options
+        self.amplifies = options.lr != 1 or options.momentum > 0
         self._shards = Shards(tools) if _shards_momentum(options, tools) else None
         comm, narrow = metered(tools.comm, tools.meter), self.narrow_momentum
         self._velocity: OuterMomentum | DividedMomentum = (
@@ -144,6 +141,10 @@ class OuterSGD(OuterUpdate):
         )
         if options.momentum:
             tools.register_state(KIND, self._velocity)
+
+    @property
+    def leaves_deltas(self) -> bool:
+        return super().leaves_deltas or self._options.mixing > 0
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:
         if isinstance(self._velocity, OuterMomentum):  # a division moves its own
@@ -181,32 +182,31 @@ class OuterSGD(OuterUpdate):
         options = self._options
         return [OuterStep(options.lr, options.momentum, options.nesterov)] * len(indices)
 
+    def steady_gains(self, indices: Sequence[int]) -> list[float]:
+        return [step.steady_gain or 1.0 for step in self.outer_steps(indices)]
+
     def _compute_step(self, replica: Replica) -> list[OuterStep]:
-        """Return each parameter's step, which the replica takes as it writes the weights back."""
-        slots = replica.arena.slots
-        steps = self.outer_steps(replica.indices)
-        if not self._options.momentum:
-            return [_step_of(x.param, x.view, step) for x, step in zip(slots, steps, strict=True)]
-        by_slot = zip(slots, steps, self._velocity.pieces(replica.indices), strict=True)
-        if self._shards is None:
-            return [
-                _step_of(slot.param, slot.view, step._replace(velocity=pieces[0][1]))
-                for slot, step, pieces in by_slot
-            ]
-        for slot, step, pieces in by_slot:
-            for where, velocity in pieces:
-                delta = flat_view(slot.view)[where]
-                _step_of(slot.param, delta, step._replace(velocity=velocity)).compute(delta)
-        self._shards.all_gather(replica.flats, "outer step")
-        return [OuterStep()] * len(slots)
+        """Return each parameter's step, which the replica takes as it writes the weights back.
 
+        A resting parameter takes the mean delta as it is. Its momentum waits, as in torch.
+        """
+        indices = replica.indices
+        steps = dict(zip(indices, self.outer_steps(indices), strict=True))
+        steps = {index: step for index, step in steps.items() if index not in replica.resting}
+        if self._options.momentum:
+            pieces = dict(zip(indices, self._velocity.pieces(indices), strict=True))
+            if self._shards is None:
+                steps = {i: step._replace(velocity=pieces[i][0][1]) for i, step in steps.items()}
+            else:
+                self._step_own_pieces(replica, steps, pieces)
+                self._shards.all_gather(replica.flats, "outer step")
+                steps = {}
+        return [steps.get(index, OuterStep()) for index in indices]
 
-def _step_of(param: Tensor, delta: Tensor, step: OuterStep) -> OuterStep:
-    """A frozen parameter takes the mean delta as it is, while its momentum goes on."""
-    if param.requires_grad:
-        return step
-    if isinstance(step.velocity, Tensor):
-        torch.add(flat_view(delta), step.velocity, alpha=step.momentum, out=step.velocity)
-    elif step.velocity is not None:
-        OuterStep(momentum=step.momentum, velocity=step.velocity).compute(delta.clone())
-    return OuterStep()
+    @staticmethod
+    def _step_own_pieces(
+        replica: Replica, steps: Mapping[int, OuterStep], pieces: Mapping[int, Pieces]
+    ) -> None:
+        for slot in (slot for slot in replica.arena.slots if slot.index in steps):
+            for where, velocity in pieces[slot.index]:
+                steps[slot.index]._replace(velocity=velocity).compute(flat_view(slot.view)[where])

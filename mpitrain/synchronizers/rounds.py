@@ -51,6 +51,7 @@ class ReplicaShards(NamedTuple):
 
     ids: Sequence[int]  # by parameter index; see `sharding_ids`
     sum: Callable[[torch.Tensor], object]  # adds up a CPU tensor over those ranks; collective there
+    whole: Sequence[torch.Tensor] = ()  # by parameter index: the DTensor of which it is a shard
 
 
 class Tools(Protocol):
@@ -60,6 +61,7 @@ class Tools(Protocol):
     optimizer: torch.optim.Optimizer  # the wrapped optimizer
     params: list[torch.Tensor]  # its parameters; see `on_master_weights` for what may stand in
     shards: ReplicaShards
+    mergeable: Collection[int]  # the indices of those into which `eval()` may merge an adapter
     buffers: Buffers  # synchronizes the model's buffers
     scheduler_sync: SchedulerSync  # copies the state of the schedulers to a rank that is behind
     loss_scale: LossScale  # aligns the GradScaler between the ranks
@@ -143,6 +145,7 @@ class Rounds:
     # What it reports
     drift = 0.0  # this rank's distance from the others at the last synchronization; see `Traffic`
     late = 0  # this rank's updates that came too late; see `Traffic`
+    anchorings = 0  # after a write; on a GPU, the replicas may have differed a round before each
     checksum = 0  # DDP and FSDP2 set that of their weights, for the next round to compare
     checksums_differ = False  # between the ranks, in the last round
     optimizer_is_divided = False  # the last round has shown that each rank updates only a part
@@ -176,6 +179,13 @@ class Rounds:
         return 0
 
     # -- between steps ---------------------------------------------------------------------------
+
+    def before_program(self) -> None:
+        """The program runs next and may write to the weights, although no `step` has ended."""
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        """Return a context around `averaged_model()`, whose changes of the weights are undone."""
+        return nullcontext()
 
     def finish(self) -> None:
         """End the current round early. Collective."""

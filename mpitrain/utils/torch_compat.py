@@ -119,9 +119,9 @@ def chained_schedulers(scheduler: Any) -> Any:
 AnyBatchNorm = lookup(BATCH_NORM, "torch.nn.modules.batchnorm._BatchNorm")
 declare(BATCH_NORM, "torch.nn.modules.batchnorm._BatchNorm", "_check_input_dim")  # our hook
 FORWARD_HOOKS, CHILDREN = ("_forward_pre_hooks", "_forward_hooks"), "_modules"  # in its __dict__
-STATE_DICT_HOOKS = "_state_dict_pre_hooks"
+STATE_DICT_HOOKS, STATE_DICT_POST_HOOKS = "_state_dict_pre_hooks", "_state_dict_hooks"
 declare(OVERLAP, "torch.nn.Module()", "_forward_pre_hooks _forward_hooks _modules")
-declare(OVERLAP, "torch.nn.Module()", STATE_DICT_HOOKS)
+declare(OVERLAP, "torch.nn.Module()", "_state_dict_pre_hooks _state_dict_hooks")
 PARAMETERS, COMPILED_CALL = "_parameters", "_compiled_call_impl"
 declare(DEFERRED, "torch.nn.Module()", "_parameters _compiled_call_impl")
 

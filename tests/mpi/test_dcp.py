@@ -473,3 +473,19 @@ def test_lean_diloco_continues_the_state_of_one_bit_diloco(comm, entry):
         sums = {key: float(whole(x).abs().sum()) for key, x in momentum.items()}
         run.train(2)
     assert sums == pytest.approx(saved[f"expected.{entry}"][0], rel=0.01)  # it may keep 8 bits
+
+
+@pytest.mark.parametrize("entry", [DDP, FSDP])
+@pytest.mark.parametrize("method", [mt.LeanDiLoCo(2), mt.LeanDiLoCo(2, overlap=True)], ids=repr)
+def test_a_load_of_only_the_model_within_a_round_applies_once(entry, method):
+    run = Run(entry, synchronizer=method)
+    run.optimizer.param_groups[0]["lr"] = 1e-9
+    best = {name: x + 1 for name, x in run.model.state_dict().items()}
+    run.train(3).model.load_state_dict(best)
+    run.train(3, 10)
+    for param in run.model.parameters():
+        param.data.mul_(2)
+    run.train(10, 16)
+    found = {name: whole(x) / 2 for name, x in run.model.state_dict().items()}
+    torch.testing.assert_close(found, {name: whole(x) for name, x in best.items()})
+    run.method.close()

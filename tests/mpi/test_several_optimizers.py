@@ -83,7 +83,8 @@ def simulate(rounds, entry="ddp"):
             for step, numbers in steps:
                 train(model, [optimizers[number] for number in numbers], [step], ranks)
         for param, *copies in zip(center.parameters(), *map(weights, models), strict=True):
-            param.grad = param.detach() - torch.stack(copies).mean(0)
+            has_moved = not copies[0].equal(param)
+            param.grad = param.detach() - torch.stack(copies).mean(0) if has_moved else None
         outer.step()
     return weights(center)
 

@@ -39,12 +39,7 @@ class RegisteredState:
 
     @never_compile
     def synchronize(self) -> None:
-        """End the round of local steps, so that all ranks have the same model. Collective.
-
-        Call it before you write to the weights, as when you load a state dict or merge an adapter,
-        and write the same values on all replicas. Otherwise the write counts as training, and the
-        outer momentum of a DiLoCo applies it several times.
-        """
+        """End the round of local steps, so that all ranks have the same model. Collective."""
         self.method.synchronize()
 
     def state_dict(self) -> dict[str, Any]:
@@ -62,13 +57,14 @@ class RegisteredState:
         optimizer's too, so take the state dicts of model and optimizer afterwards. Under FSDP2 the
         per-parameter state is in DTensors, and loads on any mesh.
         """
+        self.method.note_program_saves()
         return self.method.full_state_dict()
 
     def stateful(self) -> Stateful:
         """Return an object for another library's checkpoints, to save beside model and optimizer.
 
-        A save ends a round of local steps, so call `synchronize` before anything copies the
-        weights. It resumes exactly, and loads on other ranks or meshes.
+        It resumes exactly, and loads on other ranks or meshes. A save ends a round of local steps.
+        If the program has only copies of the weights from before that, the next step raises.
         """
         return self.method.stateful()
 

@@ -198,9 +198,11 @@ class StepHooks(EntryPoint):
     @pauses_compiler
     def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Prepare the method for the update of one optimizer."""
-        if not self._awaits_step and _only_creates_state(optimizer, args, kwargs):
-            return
         method = self.method
+        if not self._awaits_step and _only_creates_state(optimizer, args, kwargs):
+            if method.rounds.local:
+                method.rounds.before_update(None)  # or it would count as a write to the weights
+            return
         steps = self._steps
         self._model.follow_parameters()
         if not (steps.in_step or steps.stepped or method.rounds.local):
@@ -219,11 +221,14 @@ class StepHooks(EntryPoint):
             rounds.after_update()
         is_counted = steps.end(optimizer)
         if not is_counted:
+            rounds.before_program()
             return
         self._missing_scaler.after_step(self._params)
         if steps.all_have_stepped():
             with steps.untoggled():
                 self._end_step()
+        else:
+            rounds.before_program()
         steps.check_none_rests(optimizer)
         self.method.faults.raise_noted()
 

@@ -23,7 +23,7 @@ from mpitrain.utils.torch_compat import to_cpu, unwrapped_name
 USE_STATEFUL = "with torch.distributed.checkpoint, save and load the result of stateful()"
 OWN_KEYS = 64  # so many are always stored: DCP refuses a missing key, as of an added rank
 # A new state, or an older checkpoint, may lack these keys of the rounds.
-OPTIONAL_KEYS = "age", "anchors", "orders", "noise"
+OPTIONAL_KEYS = "age", "activity", "anchors", "orders", "noise"
 # The key of an empty dict in a state that lacks tensors. DCP neither stores nor overwrites it, so
 # it marks a template into which DCP cannot have read them.
 INCOMPLETE = "incomplete"

@@ -202,11 +202,12 @@ class Method(Checkpointable):
         if synchronizer is None:
             return EveryStep()
         weights = self.weights
+        dtensors = weights.whole if weights.is_sharded else ()
         traits = traits_of(synchronizer)
         tools = MethodTools(
             optimizer=self.optimizer,
             params=weights.params,
-            shards=ReplicaShards(weights.sharding_ids, weights.sum_over_shards),
+            shards=ReplicaShards(weights.sharding_ids, weights.sum_over_shards, dtensors),
             scheduler_sync=self.scheduler_sync,
             loss_scale=self._loss_scale,
             traits=traits,
@@ -263,6 +264,8 @@ class Method(Checkpointable):
         is_process = not isinstance(self.comm, threaded.Comm)
         if self.checks.warns and is_process and self.comm.size > self._replica_size:
             self.exit_check.enable(owner)
+        if self.rounds.has_local_steps:
+            self.model_average.reads.watch(self.cleanup)
         if self.rounds.has_local_steps and self.comm.rank == 0 and self.comm.size > 1:
             warning = UnsyncedWarning(self.model_average, owner)
             self.cleanup.callback(left_behind.before(model, warning.evaluated).remove)
@@ -324,7 +327,11 @@ class Method(Checkpointable):
             return True
         self._idle.restart(stepping=False)
         self._commit_state()
+        self.model_average.after_step()
+        anchorings = self.rounds.anchorings
         round_ended = self.rounds.step()
+        if self.rounds.anchorings > anchorings:
+            self.drift.drop_postponed()
         self._watch_replicas(round_ended)
         if round_ended and self._tuner is not None:
             self._tuner.step()
@@ -476,6 +483,11 @@ class Method(Checkpointable):
             self._average_state(residuals=True)
         return self.state_format.for_any_ranks(self.own_state())
 
+    def note_program_saves(self) -> None:
+        """Call it before the program itself takes a state that ends the round."""
+        if self.checks.warns:  # other ranks need not read the model for a save
+            self.model_average.reads.note_save()
+
     def state_for_writers(self) -> StateDict:
         """Return `full_state_dict` for a framework in which at most one rank of a node saves.
 
@@ -503,6 +515,7 @@ class Method(Checkpointable):
         return Stateful(self._state_for_dcp, self.load_state_dict, self._load_dcp_entry)
 
     def _state_for_dcp(self) -> StateDict:
+        self.note_program_saves()
         state = self.full_state_dict()
         return pack(state, self.state.saved_template, origin=self.state_format.origin)
 

@@ -10,8 +10,10 @@ Weights are replaced only in training mode, because `eval()` may merge or cache 
 
 import inspect
 import random
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import numpy
@@ -25,6 +27,7 @@ from mpitrain.comm.replicas import average_tensors
 from mpitrain.compressors.stats import Meter
 from mpitrain.errors import UsageError
 from mpitrain.gradients.buffers import Buffers
+from mpitrain.optim.method.model_reads import ModelReads
 from mpitrain.synchronizers.local_steps.exit_check import ExitCheck
 from mpitrain.synchronizers.rounds import EveryStep, Rounds
 from mpitrain.utils.digests import are_close, sketch, sketch_digest
@@ -57,6 +60,8 @@ class ModelAverage:
         sum_over_shards: Callable[[Tensor], object] = lambda values: None,
     ) -> None:
         self._exit_check = exit_check
+        self.reads = ModelReads(model, list(trained.values()), partial(_in_sync, weakref.ref(self)))
+        self.was_evaluated = False  # within this round, and after the last step
         self._sum_over_shards = sum_over_shards
         self._meter = meter or Meter(comm.size)
         self._unmetered_comm = comm
@@ -69,6 +74,7 @@ class ModelAverage:
         self._params = {name: p for name, p in {**others, **trained}.items() if holds_floats(p)}
         self._initial: dict[str, int] | None = None  # digests of `others` at the first local step
         self._restore_generators: Callable[[], None] | None = None  # set within `temporarily`
+        self._evaluation = ExitStack()  # holds `Rounds.evaluating` open
         self._tensors: Named = {}  # those that hold the mean
         self._replica: dict[str, Tensor] = {}  # their own values, where these may be others
         self._digests: dict[str, int] = {}  # of the mean
@@ -94,9 +100,14 @@ class ModelAverage:
     def before_step(self) -> None:
         if self.active:
             raise UsageError("optimizer.step() inside averaged_model(): end that block first")
+        self.reads.check_save()
         if self._initial is None and self.rounds.local:
             others = self._params.keys() - self._trained.keys()
             self._initial = {name: sketch_digest(self._params[name]) for name in others}
+
+    def after_step(self) -> None:
+        self.reads.note_step()
+        self.was_evaluated = False
 
     @contextmanager
     def temporarily(self, within_step: bool = False) -> Iterator[None]:
@@ -109,10 +120,12 @@ class ModelAverage:
             return
         self._restore_generators = _snapshot_generators()
         averages = self._is_replica and not self.rounds.uneven
+        self.was_evaluated = averages and not self.rounds.in_sync
         with ExitStack() as at_exit:
             at_exit.callback(self._put_replica)
             if averages:
                 with self._training_mode():
+                    self._evaluation.enter_context(self.rounds.evaluating())
                     self._put_mean(within_step)
             with self._exit_check.watching_reads():
                 yield
@@ -139,10 +152,12 @@ class ModelAverage:
     def synchronize(self) -> None:
         """End the round, and average the weights that the method has left apart. Collective."""
         self._exit_check.clear()
+        self.was_evaluated = False
         with self.on_replica():
             self.rounds.finish()
             if self.rounds.local and self.rounds.in_sync:
                 self._average(self._to_average({}), self._comm)
+        self.reads.refresh()
 
     def average(self, stand_ins: Sequence[Tensor]) -> int:
         """Average the weights that differ; return their bytes for the caller to count. Collective.
@@ -231,7 +246,7 @@ class ModelAverage:
         """
         apart = self._apart()
         trainable = {name: param for name, param in self._trained.items() if param.requires_grad}
-        mergeable = self._mergeable_ids()
+        mergeable = self.mergeable_ids()
         if self.rounds.between_jobs:
             tensors = _dense_tensors(self._model)
             self._replica = _copies(tensors)
@@ -250,7 +265,7 @@ class ModelAverage:
         self._tensors = tensors
         self._sketches = _sketch_rounded(tensors, mergeable, frozen=apart.keys() - trainable.keys())
 
-    def _mergeable_ids(self) -> set[int]:
+    def mergeable_ids(self) -> set[int]:
         """Return the ids of the parameters into which their module's `eval()` may merge others."""
         modules = self._mode_dependent()
         return {id(param) for module in modules for param in module.parameters(False)}
@@ -294,6 +309,7 @@ class ModelAverage:
         with self._training_mode():
             unchanged = self._unchanged(self._replica)
             _write(self._tensors, {name: self._replica[name] for name in unchanged})
+            self._evaluation.close()
         self.rewind_generators()
         self._tensors = {}
         self._replica = {}
@@ -348,6 +364,12 @@ class ModelAverage:
 
     def _named_buffers(self) -> Named:
         return {f"buffer {index}": buffer for index, buffer in enumerate(self._buffers.tensors())}
+
+
+def _in_sync(average: weakref.ref[ModelAverage]) -> bool:
+    """The model's hooks call it, and must not keep the method alive."""
+    alive = average()
+    return alive is None or alive.in_sync
 
 
 def _set_modes(modes: list[tuple[Module, bool]]) -> None:

@@ -39,6 +39,8 @@ class MethodTools(Tools):
         self.optimizer = optimizer
         self.params = list(params)
         self.shards = shards
+        mergeable = model_average.mergeable_ids()
+        self.mergeable = {i for i, x in enumerate(shards.whole or params) if id(x) in mergeable}
         self.scheduler_sync = scheduler_sync
         self.loss_scale = loss_scale
         self.comm = communication.comm

@@ -12,7 +12,7 @@ from mpitrain.gradients.arena import flat_view
 from mpitrain.synchronizers.divided.division import NodeDivision
 from mpitrain.synchronizers.divided.layout import ShardArena
 from mpitrain.synchronizers.local_steps.replica import Replica
-from mpitrain.utils.subclasses import is_wrapper
+from mpitrain.utils.subclasses import is_wrapper, plain_values
 
 
 class DividedReplica(Replica):
@@ -54,6 +54,9 @@ class DividedReplica(Replica):
             with torch.no_grad():
                 for index, copy in copies.items():
                     self.all_params[index].copy_(copy)
+
+    def piece_of(self, index: int, whole: Tensor) -> Tensor:
+        return self._division.piece_of(plain_values(whole), self._cuts[index])
 
     def compute_delta(self) -> None:
         division = self._division

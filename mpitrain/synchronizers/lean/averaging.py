@@ -33,15 +33,15 @@ class LeanAveraging(Averaging):
         self._sharing_rounds = max(1, SHARING_STEPS // every)
 
     def status_terms(self, event: Event) -> Sequence[float]:
-        if event in (self._last_send, IDLE):  # an idle rank does not know the event yet
-            return self._noise.status_terms()
-        return NO_TERMS  # the others may still be on the GPU
+        # An idle rank does not know the event yet. Before others, the noise may be on the GPU.
+        noise = self._noise.status_terms() if event in (self._last_send, IDLE) else NO_TERMS
+        return *super().status_terms(event), *noise
 
     def run(self, event: Event, summary: Summary | None) -> None:
         if event != self._last_send or summary is None:
             super().run(event, summary)
             return
-        self._noise.update(summary.sums)
+        self._noise.update(summary.sums[-len(NO_TERMS) :])
         if (self._rounds + 1) % self._sharing_rounds == 0:
             self.share_moments()
         super().run(event, summary)

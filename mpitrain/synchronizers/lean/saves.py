@@ -39,6 +39,7 @@ class LeanSaves:
             return []
         fragments = self._method.fragments
         fragments.broadcast_anchors()
+        indices = set(indices) - self._method.writes.written_on_any_rank(indices)
         return [i for each in fragments.all for i in put_one_bit_mean(self._tools, each, indices)]
 
     def equalize_optimizer_state(self) -> None:

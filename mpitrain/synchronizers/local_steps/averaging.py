@@ -13,17 +13,20 @@ a delay, "send" does both. The methods differ in their `OuterUpdate`.
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from mpitrain.synchronizers.inner.optimizer_state import average_optimizer_state
-from mpitrain.synchronizers.local_steps.events import END_ROUND, Event
+from mpitrain.synchronizers.local_steps.events import END_ROUND, FINISH, IDLE, Event
 from mpitrain.synchronizers.local_steps.fragments import Fragment, Fragments
 from mpitrain.synchronizers.local_steps.local_base import LocalMethod
 from mpitrain.synchronizers.local_steps.outer_update import OuterUpdate
 from mpitrain.synchronizers.local_steps.period import Period
 from mpitrain.synchronizers.local_steps.rank_status import Summary
 from mpitrain.synchronizers.local_steps.replica import synchronize_devices
+from mpitrain.synchronizers.local_steps.trainable import TrainableInRound
+from mpitrain.synchronizers.local_steps.writes import Turn, Writes
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.utils.user_code import warn
 
@@ -42,6 +45,7 @@ class Averaging(LocalMethod):
     """
 
     writes_weights = True
+    anchorings = property(lambda self: self.writes.anchorings)
     drift = property(lambda self: max((float(x.drift) for x in self.fragments.all), default=0.0))
 
     def __init__(
@@ -61,6 +65,12 @@ class Averaging(LocalMethod):
         self._delay = delay
         self._moments = moments
         self._blocking = parts == 1 and not delay  # the whole model is averaged at once
+        self._trainable = TrainableInRound(tools.params, is_staggered=not self._blocking)
+        self._resets_later_steps = delay > 0 and outer.synchronizes  # those during the delay
+        can_postpone = outer.needs_own_delta or outer.synchronizes and not delay
+        self.writes = Writes(tools, outer, period.every, can_postpone)
+        # An exact mean without an outer step applies a write once, and leaves still weights still.
+        self._watches = outer.amplifies or bool(tools.codecs)
         self._last_send = Event("send", parts - 1)
         self._age = 0  # the steps of the current round
         self._rounds = 0
@@ -76,9 +86,28 @@ class Averaging(LocalMethod):
 
     def snapshot(self) -> None:
         self.fragments.set_anchors()
+        self.writes.start(self._watched_indices())
+
+    def _watched_indices(self) -> list[int]:
+        return self.fragments.indices if self._watches else []
+
+    def before_optimizer(self) -> None:
+        self._trainable.note_update()
+        self.writes.pass_to(Turn.OPTIMIZER)
+
+    def before_program(self) -> None:
+        self.writes.pass_to(Turn.PROGRAM)
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        return self.writes.evaluating()
+
+    def around_events(self) -> AbstractContextManager[None]:
+        self.writes.pass_to(Turn.METHOD)
+        return self._trainable.unfrozen()
 
     def events(self) -> Iterator[Event]:
         self.in_sync = False
+        self.writes.end_step()
         self._age += 1
         age, every = self._age, self._period.every  # the last "send" changes both
         for fragment in self.fragments.all:
@@ -97,6 +126,14 @@ class Averaging(LocalMethod):
     def needs_status(self, event: Event) -> bool:
         return event.name == "send"
 
+    def status_terms(self, event: Event) -> Sequence[float]:
+        """Return whether the ranks must `Writes.settle` before this exchange."""
+        if not self._watches or event in (END_ROUND, FINISH):
+            return (0.0,)
+        self.writes.pass_to(Turn.METHOD)
+        indices = [] if event == IDLE else self.fragments.all[event.fragment].replica.indices
+        return (float(self.writes.needs_settling(indices)),)
+
     def run(self, event: Event, summary: Summary | None) -> None:
         fragment = self.fragments.all[event.fragment]
         if event.name == "apply":
@@ -108,9 +145,12 @@ class Averaging(LocalMethod):
             self._count_round(summary)
 
     def _send(self, fragment: Fragment, summary: Summary) -> None:
-        self.fragments.prepare_exchange()
+        self._prepare_exchange()
         start = self._now()
-        fragment.send(self._factor(summary), final=False)
+        factor, replica = self._factor(summary), fragment.replica
+        resting = self.writes.settle([replica], factor, final=False) if summary.sums[0] else set()
+        self.writes.forget(replica.indices)
+        fragment.send(factor, False, resting, self.writes.postponed(replica.indices))
         if self._delay:
             fragment.countdown = self._delay
             fragment.transport.continue_in_background()
@@ -118,13 +158,20 @@ class Averaging(LocalMethod):
             self._apply(fragment)
             self.exchange_seconds = self._now() - start
 
+    def _prepare_exchange(self) -> None:
+        self.fragments.prepare_exchange()
+        self.writes.watch(self._watched_indices())
+
     def _apply(self, fragment: Fragment) -> None:
-        fragment.receive()
+        indices = fragment.replica.indices
+        with self.writes.kept(indices) if self._resets_later_steps else nullcontext():
+            fragment.receive()
         self.in_sync = self._outer.synchronizes and self._blocking
 
     def _count_round(self, summary: Summary) -> None:
         tools = self._tools
         self._period.end_round(summary)
+        self._trainable.end_round()
         self._age = 0  # also on ranks that are out of batches
         self._rounds += 1
         self._full_rounds += 1
@@ -147,6 +194,7 @@ class Averaging(LocalMethod):
     def finish(self, summary: Summary) -> None:
         if self._outer.finishes_with_mean:
             self._discard_in_flight()  # the replicas still contain these deltas
+            self._settle_all(summary)
             self._tools.average_model()
         else:
             self._exchange_all(summary)
@@ -163,11 +211,16 @@ class Averaging(LocalMethod):
     def _exchange_all(self, summary: Summary) -> None:
         for fragment in self.fragments.in_flight():
             self._apply(fragment)
-        self.fragments.prepare_exchange()
+        self._prepare_exchange()
+        resting = self._settle_all(summary)
         for fragment in self.fragments.all:
-            fragment.send(self._factor(summary), final=True)
+            fragment.send(self._factor(summary), True, resting, postponed={})
         for fragment in self.fragments.all:
             fragment.receive()
+
+    def _settle_all(self, summary: Summary) -> set[int]:
+        replicas = self.fragments.replicas if self._watches else []
+        return self.writes.settle(replicas, self._factor(summary), final=True)
 
     def _check_short_rounds(self) -> None:
         """Warn if most rounds end early. Saves that are a round apart never cause that."""
@@ -184,13 +237,16 @@ class Averaging(LocalMethod):
     # -- saving and loading ----------------------------------------------------------------------
 
     def gather_state(self) -> None:
+        self.writes.load_state_dict({})
+        self._trainable.load([])
         self.fragments.gather_state()
 
     def state_dict(self) -> dict[str, Any]:
         state = {"pace": self._period.state_dict(), "rounds": self._rounds}
-        if self.in_sync:
+        if self.in_sync and not self.writes.has_writes():
             return state
-        return {**state, "age": self._age, **self.fragments.state_dict()}
+        activity = {**self.writes.state_dict(), "trainable": self._trainable.indices()}
+        return {**state, "age": self._age, "activity": activity, **self.fragments.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._discard_in_flight()
@@ -199,3 +255,6 @@ class Averaging(LocalMethod):
         self._age = min(state.get("age", 0), self._period.every - 1)  # the period may be shorter
         self.in_sync = "age" not in state
         self.fragments.load_state_dict(state)
+        activity = state.get("activity", {"moved": list(state.get("anchors", ()))})
+        self.writes.load_state_dict(activity)
+        self._trainable.load(activity.get("trainable", []))

@@ -4,7 +4,7 @@ The *anchors* are the weights from which a round began. They are equal on all ra
 *delta* is its weights minus the anchors. A `Replica` holds both for the parameters of a fragment.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, SupportsFloat
 
 import torch
@@ -46,16 +46,25 @@ class Fragment:
         self._own_norm: SupportsFloat = 0.0  # of the delta in flight
         self._is_final = False  # see `send`
 
-    def send(self, factor: float, final: bool) -> None:
+    def send(
+        self,
+        factor: float,
+        final: bool,
+        resting: Collection[int],
+        postponed: Mapping[int, torch.Tensor],
+    ) -> None:
         """Launch the average of `factor` times the ranks' deltas. Collective.
 
         `final`: the round ends early, and must leave all ranks with the same weights.
+        For `resting` and `postponed`, see `Writes`.
         """
         replica, outer = self.replica, self._outer
         self._is_final = final
         with replica.in_use():
             # 1. The delta: how far this rank has moved from the anchors.
+            replica.postpone(postponed)
             replica.compute_delta()
+            replica.mark_resting(resting, keeps_unsent=outer.needs_own_delta and not final)
             self._own_norm = SampledNorm(replica.flats.values())
             if not final:
                 self._own_delta = clone(replica.flats) if outer.needs_own_delta else {}
@@ -112,6 +121,10 @@ class Fragments:
     @property
     def replicas(self) -> list[Replica]:
         return [fragment.replica for fragment in self.all]
+
+    @property
+    def indices(self) -> list[int]:
+        return [index for fragment in self.all for index in fragment.replica.indices]
 
     def in_flight(self) -> list[Fragment]:
         return [fragment for fragment in self.all if fragment.countdown]
@@ -189,7 +202,7 @@ class Fragments:
         """Make the anchors equal, and take in the parameters that were unfrozen. Collective."""
         self.broadcast_anchors()
         self._anchors_equal = True
-        unfrozen = self._find_trainable(i for each in self.all for i in each.replica.indices)
+        unfrozen = self._find_trainable(self.indices)
         regroups = bool(unfrozen) and not self.in_flight()
         self._outer.before_exchange(regroups)
         if regroups:

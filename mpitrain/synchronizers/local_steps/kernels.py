@@ -29,6 +29,12 @@ class OuterStep(NamedTuple):
     lookahead: float | None = None
     gain: float = 1.0
 
+    @property
+    def steady_gain(self) -> float:
+        """How many times d is applied, in this and all later steps."""
+        lookahead = self.momentum if self.lookahead is None else self.lookahead
+        return self.gain * self.lr * (1 + lookahead / (1 - self.momentum))
+
     def compute(self, delta: Tensor) -> None:
         """Update v = momentum * v + d, and replace d by lr * (d + momentum * v), or by lr * v."""
         if self.velocity is not None or self.lr != 1:

@@ -20,6 +20,7 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -56,6 +57,7 @@ class LocalMethod(ABC):
     writes_weights = False  # to `Tools.params`, in `run` and `finish`, without the optimizer
     exchange_seconds = 0.0  # of the last exchange
     drift = 0.0  # see `Rounds`
+    anchorings = 0  # likewise
     background: BackgroundThread | None = None  # communicates for this rank while it computes
 
     @property
@@ -68,6 +70,20 @@ class LocalMethod(ABC):
 
         It is called again after `finish` and after a load, but not in each round.
         """
+
+    def before_optimizer(self) -> None:  # noqa: B027
+        """The optimizer changes the weights next. It may be called several times. Local."""
+
+    def before_program(self) -> None:  # noqa: B027
+        """The program runs next, and may write to the weights. Likewise."""
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        """See `Rounds`."""
+        return nullcontext()
+
+    def around_events(self) -> AbstractContextManager[None]:
+        """Return a context for `snapshot`, `run` and `finish`, outside that of master weights."""
+        return nullcontext()
 
     def update(self, step: Step, closure: Closure) -> Any:
         """Update the parameters, and return the result of step(closure). Local."""
@@ -124,6 +140,7 @@ class LocalRounds(Rounds):
     uneven = property(lambda self: self._joining or self.asynchronous)
     resumable = property(lambda self: self._method.resumable)
     drift = property(lambda self: self._method.drift)
+    anchorings = property(lambda self: self._method.anchorings)
     late = property(lambda self: self._background.late if self._background else 0)
 
     def __init__(
@@ -165,11 +182,24 @@ class LocalRounds(Rounds):
             return None
         try:
             return self._method.update(step, self.before_update(closure))
+        except BaseException:
+            self.before_program()
+            raise
         finally:
             self.after_update()
 
     def before_update(self, closure: Closure) -> Closure:
+        self._method.before_optimizer()
+        if closure is not None:
+            closure = partial(self._run_closure, closure)
         return self.settings.begin(closure) if self.settings else closure
+
+    def _run_closure(self, closure: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """A closure is a part of the program. In Lightning it holds the whole training step."""
+        self._method.before_program()
+        loss = closure(*args, **kwargs)
+        self._method.before_optimizer()
+        return loss
 
     def after_update(self) -> None:
         self._coverage.after_update()
@@ -188,7 +218,14 @@ class LocalRounds(Rounds):
                 round_ended = self._end_round()
             else:
                 self._run(event)
+        self._method.before_program()
         return round_ended
+
+    def before_program(self) -> None:
+        self._method.before_program()
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        return self._method.evaluating()
 
     def _run(self, event: Event) -> None:
         needs_status = self.uneven or self._method.needs_status(event)
@@ -205,8 +242,12 @@ class LocalRounds(Rounds):
         self._tools.buffers.synchronize()  # the new parameters invalidate every autograd graph
         return True
 
-    def _on_exact_weights(self) -> AbstractContextManager[None]:
-        return on_master_weights(self._tools) if self._method.writes_weights else nullcontext()
+    @contextmanager
+    def _on_exact_weights(self) -> Iterator[None]:
+        method = self._method
+        with method.around_events():
+            with on_master_weights(self._tools) if method.writes_weights else nullcontext():
+                yield
 
     def pop_steps(self) -> int:
         return self._background.pop_steps() if self._background else 0

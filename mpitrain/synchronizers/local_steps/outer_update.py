@@ -18,6 +18,7 @@ class OuterUpdate:
 
     synchronizes = True  # all ranks have the same parameters after `apply`
     needs_own_delta = False  # otherwise `apply` gets an empty dict
+    amplifies = False  # the weights move by more or less than the mean deltas
     finishes_with_mean = False  # a round that ends early takes `Tools.average_model`, not `finish`
     repartitions = False  # after each synchronization, as a resumed run does
     division: NodeDivision | None = None  # then a replica has only this rank's pieces
@@ -25,12 +26,21 @@ class OuterUpdate:
     def __init__(self, division: NodeDivision | None = None) -> None:
         self.division = division
 
+    @property
+    def leaves_deltas(self) -> bool:
+        """Whether a parameter may differ from its anchor after `apply`."""
+        return not self.synchronizes
+
     def new_residuals(self) -> ResidualBuffer | None:
         """Return the store for one fragment's residuals; None leaves it to the transport."""
         return None
 
     def prepare(self, orders: Sequence[Sequence[int]]) -> None:
         """Expect fragments with these parameter indices, which may have no memory yet. Local."""
+
+    def steady_gains(self, indices: Sequence[int]) -> list[float]:
+        """Return how many times each parameter's mean delta is applied, over all rounds."""
+        return [1.0] * len(indices)
 
     def before_exchange(self, regroups: bool) -> None:
         """`regroups`: a fragment is about to get more parameters. Collective."""

@@ -9,7 +9,7 @@ the rank does not train while its delta is sent, one copy serves for both (`in_p
     flats          anchors        delta
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -45,7 +45,9 @@ class Replica:
     ) -> None:
         self.indices = list(order)
         self.all_params, self._shardings = params, shardings
-        self._codes, self._in_place, self._part_bytes = codes, in_place, part_bytes
+        self._codes, self.in_place, self._part_bytes = codes, in_place, part_bytes
+        self._postponed: Mapping[int, torch.Tensor] = {}
+        self.resting: Collection[int] = ()  # the indices that take no outer step in this exchange
         self._allocate()
 
     @property
@@ -110,6 +112,14 @@ class Replica:
         anchors = [param.detach() for param in self.params] if self._swapped else self._anchor_views
         return dict(zip(self.indices, anchors, strict=True))
 
+    def anchor_of(self, index: int) -> torch.Tensor:
+        """Return the anchor itself, of what this rank updates of a parameter."""
+        return self._anchor_views[self.indices.index(index)]
+
+    def piece_of(self, index: int, whole: torch.Tensor) -> torch.Tensor:
+        """Return the elements of a tensor like a parameter that match those of `anchor_of`."""
+        return whole
+
     def params_and_anchors(self) -> dict[int, tuple[torch.Tensor, torch.Tensor]]:
         """Return each of `params` with its anchor, by index."""
         pairs = zip(self.params, self._anchor_views, strict=True)
@@ -124,7 +134,7 @@ class Replica:
         if self.arena is None:
             self._allocate()
         if not self.anchors:
-            self.anchors = self.flats if self._in_place else self.zeros()
+            self.anchors = self.flats if self.in_place else self.zeros()
             self._anchor_views = self.views_of(self.anchors)
         _foreach(torch._foreach_copy_, self._anchor_views, self.params)
         self._swapped = False
@@ -149,7 +159,7 @@ class Replica:
     @torch.no_grad()
     def compute_delta(self) -> None:
         """Write parameters - anchors to `flats`. If in place, `apply_delta` must follow."""
-        if self._in_place:  # of parameters that share memory, only the first gets a delta
+        if self.in_place:  # of parameters that share memory, only the first gets a delta
             if self._swapped:
                 self.set_anchors()
             self._swapped = True
@@ -159,8 +169,33 @@ class Replica:
             self.read_params()
             _foreach(torch._foreach_sub_, self._views, self._anchor_views)
         for slot, param in zip(self.arena.slots, self.whole_params, strict=True):
-            slot.param = param  # a stand-in has the `requires_grad` of its own exchange
-            slot.used = param.requires_grad or bool(slot.view.any())  # else its residual is kept
+            slot.param = param  # it may be a stand-in
+            if slot.index in self._postponed:
+                slot.view.masked_fill_(self._postponed[slot.index], 0)
+
+    def mark_resting(self, indices: Collection[int], keeps_unsent: bool) -> None:
+        """Leave these parameters out of the outer step. Their residuals wait if they send nothing.
+
+        `keeps_unsent`: what is not sent of a delta stays in the parameter.
+        """
+        self.resting = indices
+        for slot in self.arena.slots:
+            slot.used = slot.index not in indices or not keeps_unsent and bool(slot.view.any())
+            if not slot.used and keeps_unsent:
+                slot.view.zero_()
+
+    def postpone(self, flags: Mapping[int, torch.Tensor]) -> None:
+        """Keep each delta whose flag is set in its parameter; call it before `compute_delta`.
+
+        The flags are booleans on a GPU, which the host has not read yet. In place, the ranks then
+        have different weights and anchors, until the next exchange has settled the write.
+        """
+        if not self.in_place:
+            self._postponed = flags
+            return
+        for index, (param, anchor) in self.params_and_anchors().items() if flags else ():
+            if index in flags:
+                torch.where(flags[index], param.detach(), anchor, out=anchor)
 
     def advance_anchors(self) -> None:
         """Add `flats` to the anchors."""
@@ -177,7 +212,7 @@ class Replica:
         They advance by the `steps` of the mean delta in `flats`, by default by that delta.
         """
         steps = steps or [OuterStep()] * len(self._views)
-        if self._in_place:
+        if self.in_place:
             for param, view, step in zip(self.params, self._views, steps, strict=True):
                 step_and_write_back(param, view, step)
             self._swapped = False
