@@ -2,6 +2,8 @@
 
 import torch
 from alarms import alarms
+from safetensors.torch import load_file
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.tensor import DTensor
 
 import mpitrain as mt
@@ -9,8 +11,11 @@ import mpitrain as mt
 SAVED, STEPS = 4, 7  # the save is within DiLoCo's second round
 
 
-def run(accelerator, synchronizer, folder, resume):
-    """Return this rank's parameters after a run that saves, or after one that loads that save."""
+def run(accelerator, synchronizer, folder, resume, evaluated=None):
+    """Return this rank's parameters after a run that saves, or after one that loads that save.
+
+    With a list as `evaluated`, it evaluates before the save, and adds the weights to that list.
+    """
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(64, 33), torch.nn.Tanh(), torch.nn.Linear(33, 64))
     model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), 0.01))
@@ -29,6 +34,9 @@ def run(accelerator, synchronizer, folder, resume):
         optimizer.zero_grad()
         if step + 1 == SAVED:
             assert state.in_sync == (synchronizer is None)
+            if evaluated is not None:
+                with state.averaged_model():
+                    evaluated += [whole(p).detach().clone() for p in model.parameters()]
             accelerator.save_state(folder)
     state.close()
     accelerator.wait_for_everyone()  # for the files of rank 0
@@ -39,10 +47,35 @@ def run(accelerator, synchronizer, folder, resume):
 def check_exact_resume(make_accelerator, folder):
     for name, synchronizer in ("top-k", None), ("diloco", mt.DiLoCo(every=3)):
         with alarms() as texts:
-            whole = run(make_accelerator(), synchronizer, folder / name, resume=False)
+            unbroken = run(make_accelerator(), synchronizer, folder / name, resume=False)
         assert not texts, texts
         resumed = run(make_accelerator(), synchronizer, folder / name, resume=True)
-        torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+        torch.testing.assert_close(resumed, unbroken, rtol=0, atol=0)
+
+    # After an evaluation the file has the evaluated model, and the training is the same.
+    folder, evaluated = folder / "best", []
+    for resume in False, True:
+        found = run(make_accelerator(), synchronizer, folder, resume, evaluated)
+        torch.testing.assert_close(found, unbroken, rtol=0, atol=0)
+    torch.testing.assert_close(saved_weights(folder), evaluated, rtol=0, atol=0)
+
+
+def whole(tensor):
+    return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
+
+
+def saved_weights(folder):
+    """Read them from the file of DDP, or from either form of FSDP2."""
+    names = "0.weight", "0.bias", "2.weight", "2.bias"
+    if (folder / "model.safetensors").exists():
+        state = load_file(folder / "model.safetensors")
+    elif (folder / "pytorch_model_fsdp.bin").exists():
+        state = torch.load(folder / "pytorch_model_fsdp.bin")
+    else:
+        file = folder / f"joined-{torch.distributed.get_rank()}.pt"
+        dcp_to_torch_save(folder / "pytorch_model_fsdp_0", file)
+        state = torch.load(file)["model"]
+    return [state[name] for name in names]
 
 
 def check_gained_method(make_accelerator, folder):
