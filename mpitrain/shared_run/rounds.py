@@ -8,7 +8,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,7 +22,7 @@ from mpitrain.errors import Error, SaveFailed, UsageError
 from mpitrain.runtime import launch, steps
 from mpitrain.runtime.preemption.ending import Ending
 from mpitrain.runtime.preemption.outcome import STOP, Outcome
-from mpitrain.shared_run import origin, settings
+from mpitrain.shared_run import origin, settings, write_check
 from mpitrain.shared_run.decisions import MAX_SECONDS, Range, join_ranges
 from mpitrain.shared_run.feed import Feed, reseed
 from mpitrain.shared_run.learner import Learner
@@ -31,7 +31,7 @@ from mpitrain.shared_run.schedule import RESTARTED
 from mpitrain.shared_run.store import FINISHING, STOPPED, Store
 from mpitrain.shared_run.weights import Weights
 from mpitrain.synchronizers.rounds import Rounds, Tools
-from mpitrain.utils.refusals import refuse
+from mpitrain.utils.refusals import is_allowed, refuse
 
 if TYPE_CHECKING:
     from mpitrain.shared_run.run import SharedRun
@@ -50,6 +50,7 @@ class SharedRounds(Rounds):
     ) -> None:
         self._run, self._comm, self._method = run, tools.comm, options["synchronizer"]
         self._learner = Learner(tools, model, options["compressor"])
+        self._writes = write_check.WriteCheck(tools, self._method)
         self._member: Member  # on rank 0, once it has joined
         self._settings = settings.describe_training(
             run._experiment, run.samples, self._learner, tools.optimizer, options
@@ -137,8 +138,20 @@ class SharedRounds(Rounds):
             self._joined = False
             self._note_saved(self._samples)
         elif self._trained and not self._run.finished:
+            self._check_not_written()
             work = self._take_work()
             self._pause(lambda member: member.end_round(work))
+
+    def _check_not_written(self) -> None:
+        """Raise before the job hands in a write that the run would repeat. Collective."""
+        if not (self._writes.is_needed and self._trained) or is_allowed(write_check.CASE):
+            return
+        if self._comm.broadcast_object(self._writes.has_found_write()):
+            self._drop_out(hands_in=False)
+            refuse(write_check.CASE, write_check.REPEATED)
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        return self._writes.evaluating()
 
     def before_join(self) -> None:
         raise UsageError("a SharedRun gives all ranks the same number of batches: leave out join()")
@@ -272,6 +285,7 @@ class SharedRounds(Rounds):
         """Leave and save, unless this job has left already. Collective."""
         if not self.active:
             return
+        self._check_not_written()
         try:
             self._comm.barrier()  # no rank has raised
             on_all(self._comm, self._leave, SaveFailed)
@@ -344,6 +358,7 @@ class SharedRounds(Rounds):
             self._estimate_progress()
             with self._learner.with_master_weights():
                 self.put_shared_model()
+        self._writes.restart()
         if loaded:
             self._learner.broadcast_state()
 

@@ -104,9 +104,10 @@ class Weights:
     def write_delta(self, file: BinaryIO, last: bool) -> None:
         for name, tensor in self._learner.tensors().items():
             flat = flat_on_host(tensor)
+            is_still = torch.equal(flat, self._anchors[name])  # then it takes no outer step
             for chunk in self._chunks[name]:
                 values = flat[chunk.span]
-                if not tensor.requires_grad and torch.equal(values, chunk.anchor):
+                if is_still or not chunk.trained and torch.equal(values, chunk.anchor):
                     chunk.write(file, None, last)
                     continue
                 if chunk.trained:

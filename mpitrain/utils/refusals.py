@@ -14,6 +14,7 @@ CASES = (
     "idle_optimizer",
     "inexact_resume",
     "local_batch_norm",
+    "repeated_write",
     "same_batches",
     "separate_processes",
     "unordered_files",

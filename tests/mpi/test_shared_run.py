@@ -750,3 +750,25 @@ def test_mistakes_in_joining_are_named(alone, tmp_path):
         with pytest.raises((UsageError, Mismatch), match=text):
             mistake()
     assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize("written_after", [4, 7], ids=["within a round", "at the end"])
+def test_diloco_refuses_a_write_before_it_reaches_the_run(comm, shared_path, written_after):
+    job = Job(comm, shared_path, samples=10_000, method=DILOCO)
+    with pytest.raises(UsageError, match="written to trained weights.*allow.'repeated_write'"):
+        with job.run.join(job.sampler):
+            for number, _ in enumerate(islice(job.steps(), 7), 1):
+                job.model[0].weight.data += 100 * (number == written_after)
+    later = Job(comm, shared_path, samples=10_000, method=DILOCO)
+    with later.run.join(later.sampler):
+        assert later.run.round > 0 and later.model[0].weight.max() < 10
+
+
+def test_diloco_leaves_weights_without_a_rate_still(comm, shared_path):
+    job = Job(comm, shared_path, samples=10_000, method=DILOCO)
+    with job.run.join(job.sampler):
+        for number, _ in enumerate(islice(job.steps(), 9), 1):
+            if number == 3:
+                job.optimizer.param_groups[0]["lr"] = 0.0
+                frozen = job.model[0].weight.detach().clone()
+    assert job.model[0].weight.equal(frozen)
