@@ -150,7 +150,7 @@ class MPITrainStrategy(DDPStrategy):
 
     Attributes:
         method (DDPState | None): The state of the method, with its `traffic`, once `fit` has begun.
-            With a synchronizer, a hook calls its `synchronize()` before it writes to the weights.
+            With a synchronizer, its `synchronize()` gives a hook the same weights on all ranks.
 
     Example:
         ```python

@@ -115,10 +115,9 @@ def train(
 
 
 def synchronize(trainer: Trainer) -> None:
-    """End the round of local steps, so that a callback may write to the weights.
+    """End the round of local steps, so that a callback finds the same weights on all ranks.
 
-    All ranks must call it in the same event, and then write the same values. Without this call,
-    the outer momentum of a DiLoCo takes the write for training, and applies it several times.
+    All ranks must call it in the same event.
     It does nothing unless `train` has given `trainer` a synchronizer.
 
     Args:
@@ -129,11 +128,11 @@ def synchronize(trainer: Trainer) -> None:
 
     Example:
         ```python
-        class Reset(TrainerCallback):
+        class Prune(TrainerCallback):
             def on_step_end(self, args, state, control, model, **kwargs):
                 if state.global_step % 1000 == 0:
                     synchronize(trainer)
-                    merge_and_reset_adapters(model)
+                    prune_smallest_weights(model)
         ```
     """
     if not isinstance(trainer, Trainer):

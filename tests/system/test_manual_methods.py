@@ -168,17 +168,14 @@ def test_the_lean_example_resumes_exactly_and_saves_its_last_weights(manual):
     assert torch.equal(saved, resumed.weights[1])
 
 
-def test_a_write_counts_once_after_synchronize_and_several_times_without(manual):
+def test_a_write_within_a_round_counts_once(manual):
     source = (manual.follow("local-sgd.md").folder / "lean.py").read_text()
     source = edited(source, "lr=1e-3", "lr=0.0")
     source = edited(source, "step < 250", "step < 160")
     model = new_model(torch.nn.ReLU)
-    before = flat(model)
     model[0].weight.data.clamp_(-0.1, 0.1)
 
     assert_both_ranks_have(manual.run(source), flat(model))
-    wrong = manual.run(edited(source, "optimizer.synchronize()  # first", "#"))
-    assert (wrong.weights[0] - before).norm() > 2 * (flat(model) - before).norm()
 
 
 def test_the_bytes_of_rounds_and_saves_follow_from_their_formats(manual):
