@@ -27,14 +27,15 @@ class TrainableInRound:
     @contextmanager
     def unfrozen(self) -> Iterator[None]:
         """Set `requires_grad` for the block, wherever an update of the round has seen it."""
-        frozen = [self._params[i] for i in self.indices() if not self._params[i].requires_grad]
-        for param in frozen:
-            param.requires_grad = True
+        frozen = {i for i, param in enumerate(self._params) if not param.requires_grad}
+        frozen = frozen.intersection(self.indices()) if frozen else frozen
+        for index in frozen:
+            self._params[index].requires_grad = True
         try:
             yield
         finally:
-            for param in frozen:
-                param.requires_grad = False
+            for index in frozen:
+                self._params[index].requires_grad = False
 
     def indices(self) -> list[int]:
         return sorted(self._current() | self._previous)

@@ -110,7 +110,7 @@ class Writes:
             samples.find_moves()
         elif not self._is_evaluating:
             samples.find_writes()
-        if Turn.PROGRAM in (ending, turn):
+        if self._sums and Turn.PROGRAM in (ending, turn):
             self._add_weights(1 if ending is Turn.PROGRAM else -1)
 
     def end_step(self) -> None:

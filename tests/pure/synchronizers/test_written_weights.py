@@ -8,7 +8,7 @@ from methods import batch, loss_of, network, sgd, values
 
 import mpitrain as mt
 from mpitrain.comm.threaded import run
-from mpitrain.synchronizers.local_steps import weight_samples
+from mpitrain.synchronizers.local_steps import sample_groups, weight_samples
 from tests.system.programs import adapters
 
 network(0), network(1)  # drawn before there are threads
@@ -42,7 +42,7 @@ def train(net, optimizer, steps, write=lambda net, step: None):
 
 @pytest.fixture
 def as_on_a_gpu(monkeypatch):
-    monkeypatch.setattr(weight_samples, "is_on_gpu", lambda tensor: True)
+    monkeypatch.setattr(sample_groups, "is_on_gpu", lambda tensor: True)
 
 
 def write_in_many_ways(net, step):
@@ -89,9 +89,12 @@ def test_a_write_that_the_host_reads_late_applies_once(name, written_after, as_o
 
 
 @pytest.mark.parametrize("how", ["row", "column", "element"])
-def test_a_write_to_a_small_part_of_a_large_matrix_is_found(how):
-    weight = torch.nn.Parameter(torch.zeros(3000, 96))
-    samples = weight_samples.WeightSamples([weight], [0])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.complex128])
+@pytest.mark.parametrize("on_gpu", [False, True])
+def test_a_write_to_a_small_part_of_a_large_matrix_is_found(how, dtype, on_gpu, monkeypatch):
+    monkeypatch.setattr(sample_groups, "is_on_gpu", lambda tensor: on_gpu)
+    weight = torch.nn.Parameter(torch.zeros(3000, 96, dtype=dtype))
+    samples = weight_samples.WeightSamples([weight.detach().clone(), weight], [0, 1])
     for position in range(1, 96, 5):
         if how == "element":
             weight.detach()[position, position] += 1
@@ -99,8 +102,8 @@ def test_a_write_to_a_small_part_of_a_large_matrix_is_found(how):
             weight.data.select(int(how == "column"), position).add_(1)
         samples.find_writes()
         samples.read()
-        assert samples.written == {0}
-        samples.forget([0])
+        assert samples.written == {1}
+        samples.forget([1])
 
 
 def test_a_closure_may_write_too():
