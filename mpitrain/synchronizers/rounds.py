@@ -81,6 +81,9 @@ class Tools(Protocol):
     def average_model(self) -> None:
         """Write the mean that `averaged_model()` shows to `params`, and count it. Collective."""
 
+    def average_others(self, indices: Collection[int]) -> None:
+        """Average the model's frozen weights that differ, except these of `params`. Collective."""
+
     def reduce_gradients(self, on: bool) -> None:
         """Turn the all-reduce of the gradients in backward on or off."""
 

@@ -11,7 +11,7 @@ Weights are replaced only in training mode, because `eval()` may merge or cache 
 import inspect
 import random
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -173,6 +173,11 @@ class ModelAverage:
         self._inputs = {}
         return self._exact_nbytes
 
+    def average_others(self, indices: Collection[int]) -> None:
+        """Average the weights that differ, except the trained ones with `indices`. Collective."""
+        names = list(self._trained)
+        self._average(self._apart(skipped={names[index] for index in indices}), self._comm)
+
     def _average_cheaply(self, tensors: Named) -> Named:
         """Let the method average what it can without the exact mean; return the rest."""
         if (saves := self.rounds.cheap_saves) is None:
@@ -331,11 +336,11 @@ class ModelAverage:
         finally:
             _set_modes(modes)
 
-    def _apart(self) -> Named:
+    def _apart(self, skipped: Collection[str] = ()) -> Named:
         """Return the parameters that differ between ranks and are to be averaged. Collective."""
         if self._comm.size == 1:
             return {}
-        digests = {name: sketch_digest(param) for name, param in self._params.items()}
+        digests = {n: sketch_digest(x) for n, x in self._params.items() if n not in skipped}
         names = differing_names(digests, self._comm)
         per_rank = differing_names(self._initial or digests, self._comm) if names else []
         apart = {}

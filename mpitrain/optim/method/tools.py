@@ -1,6 +1,6 @@
 """Gives a synchronizer access to the channels and the stored state of its method."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 
 import torch
@@ -71,6 +71,9 @@ class MethodTools(Tools):
 
     def average_model(self) -> None:
         self.meter.send(self._model_average.average(self.params), 2)
+
+    def average_others(self, indices: Collection[int]) -> None:
+        self._model_average.average_others(indices)
 
     def reduce_gradients(self, on: bool) -> None:
         self._set_hooks(on)

@@ -32,6 +32,7 @@ from mpitrain.utils.user_code import warn
 
 __all__ = ["Averaging", "OuterUpdate", "Period"]  # what a synchronizer puts together
 
+UNSETTLED, UNFROZEN = range(2)  # positions in `status_terms`
 SHORT_ROUNDS = 3  # warn when the rounds that end early outnumber the full ones by so many
 
 
@@ -127,12 +128,14 @@ class Averaging(LocalMethod):
         return event.name == "send"
 
     def status_terms(self, event: Event) -> Sequence[float]:
-        """Return whether the ranks must `Writes.settle` before this exchange."""
-        if not self._watches or event in (END_ROUND, FINISH):
-            return (0.0,)
+        """Return whether this rank has parameters to settle, and whether it has unfrozen any."""
+        self._trainable.note_update()  # an overflow may have skipped the update
+        has_unfrozen = self._trainable.has_others_than(self.fragments.indices)
+        if not self._watches or event in (END_ROUND, FINISH, IDLE):
+            return 0.0, float(has_unfrozen)
         self.writes.pass_to(Turn.METHOD)
-        indices = [] if event == IDLE else self.fragments.all[event.fragment].replica.indices
-        return (float(self.writes.needs_settling(indices)),)
+        indices = self.fragments.all[event.fragment].replica.indices
+        return float(self.writes.needs_settling(indices)), float(has_unfrozen)
 
     def run(self, event: Event, summary: Summary | None) -> None:
         fragment = self.fragments.all[event.fragment]
@@ -145,10 +148,12 @@ class Averaging(LocalMethod):
             self._count_round(summary)
 
     def _send(self, fragment: Fragment, summary: Summary) -> None:
-        self._prepare_exchange()
+        self._prepare_exchange(summary)
         start = self._now()
         factor, replica = self._factor(summary), fragment.replica
-        resting = self.writes.settle([replica], factor, final=False) if summary.sums[0] else set()
+        resting = set()
+        if summary.sums[UNSETTLED]:
+            resting = self.writes.settle([replica], factor, final=False)
         self.writes.forget(replica.indices)
         fragment.send(factor, False, resting, self.writes.postponed(replica.indices))
         if self._delay:
@@ -158,8 +163,12 @@ class Averaging(LocalMethod):
             self._apply(fragment)
             self.exchange_seconds = self._now() - start
 
-    def _prepare_exchange(self) -> None:
-        self.fragments.prepare_exchange()
+    def _prepare_exchange(self, summary: Summary) -> None:
+        if summary.sums[UNFROZEN]:  # a rank that has skipped a step may not have seen them
+            by_rank = self._tools.comm.all_gather_object(self._trainable.indices())
+            self._trainable.add(set().union(*by_rank))
+        with self._trainable.unfrozen() if summary.sums[UNFROZEN] else nullcontext():
+            self.fragments.prepare_exchange()
         self.writes.watch(self._watched_indices())
 
     def _apply(self, fragment: Fragment) -> None:
@@ -211,7 +220,7 @@ class Averaging(LocalMethod):
     def _exchange_all(self, summary: Summary) -> None:
         for fragment in self.fragments.in_flight():
             self._apply(fragment)
-        self._prepare_exchange()
+        self._prepare_exchange(summary)
         resting = self._settle_all(summary)
         for fragment in self.fragments.all:
             fragment.send(self._factor(summary), True, resting, postponed={})

@@ -1,6 +1,6 @@
 """Lets an exchange see which parameters were trainable in its round, not just at its end."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 
 from torch import Tensor
@@ -20,6 +20,9 @@ class TrainableInRound:
             params = self._params
             self._always_frozen = [i for i in self._always_frozen if not params[i].requires_grad]
 
+    def add(self, indices: Collection[int]) -> None:
+        self._always_frozen = [i for i in self._always_frozen if i not in indices]
+
     def end_round(self) -> None:
         self._previous = self._current() if self._is_staggered else set()
         self._always_frozen = list(range(len(self._params)))
@@ -36,6 +39,9 @@ class TrainableInRound:
         finally:
             for index in frozen:
                 self._params[index].requires_grad = False
+
+    def has_others_than(self, known: Sequence[int]) -> bool:
+        return len(known) < len(self._params) and not set(known).issuperset(self.indices())
 
     def indices(self) -> list[int]:
         return sorted(self._current() | self._previous)

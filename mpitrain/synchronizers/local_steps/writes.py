@@ -10,6 +10,9 @@ exchange, the ranks agree on what has happened to each parameter:
     repeated writes   From now on, each rank sums them up in a copy of the parameter. Their exact
                       mean is added to the anchor, and the updates take the outer step as usual.
 
+A write may come with one to frozen weights, as when each replica merges its own adapter. So these
+are averaged too, if they differ.
+
 Writes in every round, such as a clamp in every step, would make a compressed exchange dense. Unless
 they are large, they stay in the delta, divided by the factor by which the outer steps lengthen it.
 """
@@ -80,6 +83,8 @@ class Writes:
         samples = self._samples
         samples.written.update(state.get("written", ()))
         samples.moved.update(state.get("moved", ()))
+        digests = (each for each in state.get("digests", ()) if each[0] in indices)
+        samples.written.update(i for i, old in digests if sketch_digest(self._params[i]) != old)
         self._quiet = dict(state.get("quiet", ()))
         for index, values in state.get("sums", ()):
             if index in indices:
@@ -193,6 +198,9 @@ class Writes:
         for index in self._distinct([index for index in summed if index not in exact]):
             gain = gains[index] if movers[index] else 1.0
             self._tools.params[index].sub_(self._sums[index], alpha=1 - 1 / gain)
+        is_occasional = (writers[i] and self._quiet.get(i) != 0 for i in owners)
+        if not final and any(is_occasional):  # an adapter may have been merged into frozen weights
+            self._tools.average_others(self._watched)
         for index in () if final else owners:
             self._note_exchange(index, was_written=bool(writers[index]))
         return {index for index in owners if index in whole or not movers[index]}
@@ -314,8 +322,10 @@ class Writes:
 
     def has_writes(self) -> bool:
         """Say whether the coming exchanges depend on writes that have happened."""
-        state = self.state_dict()
-        return bool(state.get("written") or state.get("quiet"))
+        self._find_latest_writes()
+        self._samples.read()
+        loaded = self._loaded.get("written") or self._loaded.get("quiet")
+        return bool(self._samples.written or self._quiet or loaded)
 
     @torch.no_grad()
     def state_dict(self) -> dict[str, Any]:
@@ -325,7 +335,10 @@ class Writes:
         self._find_latest_writes()
         self._samples.read()
         is_open = self._turn is Turn.PROGRAM
+        own_weights = [] if self._is_evaluating else self._watched
         return {
+            # They show a write between the load and the next step.
+            "digests": [(index, sketch_digest(self._params[index])) for index in own_weights],
             "written": sorted(self._samples.written),
             "moved": sorted(self._samples.moved),
             "quiet": sorted(self._quiet.items()),

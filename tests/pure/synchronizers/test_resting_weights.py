@@ -42,13 +42,14 @@ def test_freezing_in_turns_equals_dropping_the_gradients(name):
     run(3, program, nodes=(0, 0, 1), turns=True)
 
 
-def test_a_layer_that_is_frozen_at_both_ends_of_every_round_is_averaged():
+@pytest.mark.parametrize("ranks", [(0, 1), (1,)], ids=["on all ranks", "on one"])
+def test_a_layer_that_is_unfrozen_only_within_rounds_is_averaged(ranks):
     def program(comm):
         net = network()
         inner = torch.optim.SGD(net.parameters(), lr=0.1)
         optimizer = mt.DistributedOptimizer(inner, net, comm, synchronizer=mt.LocalSGD(3))
         for step in range(6):
-            net[0].requires_grad_(step % 3 == 1)
+            net[0].requires_grad_(step % 3 == 1 and comm.rank in ranks)
             take_step(net, optimizer, step)
         return net[0].weight.detach()
 

@@ -273,3 +273,36 @@ def test_merging_an_adapter_after_synchronize_changes_no_training(name):
         adapters.assert_same_training(trained(comm, True), expected, network()[2].weight)
 
     run(3, program, nodes=NODES, turns=True)
+
+
+@pytest.mark.parametrize("name", ["lean_diloco nodes", "lean_diloco overlap"])
+@pytest.mark.parametrize("is_in_optimizer", [False, True])
+def test_frozen_weights_are_equal_again_after_a_merge_within_a_round(name, is_in_optimizer):
+    def program(comm):
+        net = network()
+        net.base = torch.nn.Parameter(torch.zeros_like(net[2].weight), requires_grad=False)
+        params = [x for x in net.parameters() if x.requires_grad or is_in_optimizer]
+        optimizer = mt.DistributedOptimizer(sgd(params), net, comm, **METHODS[name])
+        train(net, optimizer, range(3))
+        net.base.data += net[2].weight.data
+        net[2].weight.data.zero_()
+        merged = net.base.detach().clone()
+        train(net, optimizer, range(3, 6))
+        return merged, net.base.detach()
+
+    merged, found = map(torch.stack, zip(*run(3, program, nodes=NODES, turns=True), strict=True))
+    assert not merged[0].equal(merged[2])
+    torch.testing.assert_close(found, merged.mean(0).expand_as(found))
+
+
+def test_a_write_after_a_resume_within_a_round_applies_once():
+    def program(comm):
+        net, optimizer = start(comm, "lean_diloco", lr=1e-9)
+        train(net, optimizer, range(3))
+        optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+        net[0].weight.data += 1
+        train(net, optimizer, range(3, 10))
+        return net[0].weight.detach()
+
+    found = run(2, program, turns=True)[0]
+    torch.testing.assert_close(found, network()[0].weight + 1, rtol=0, atol=1e-6)
