@@ -85,3 +85,20 @@ def test_a_late_replica_check_still_raises(comm, device):
                 net(x).mean().backward()
                 optimizer.step()
                 net[0].bias.detach().add_(comm.rank)
+
+
+@pytest.mark.parametrize("device", ["by_nccl"], indirect=True)
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_write_that_is_read_late_applies_once(comm, device, overlap):
+    """It comes before the last step of the second round, whose weights the replica check reads."""
+    net, x = model(device, width=64), device.on(batch(0, comm.rank)[0])
+    plain = torch.optim.SGD(net.parameters(), lr=0.01)
+    with mt.DistributedOptimizer(plain, net, synchronizer=mt.LeanDiLoCo(2, overlap)) as optimizer:
+        for step in range(1, 13):
+            optimizer.zero_grad()
+            net(x).square().mean().backward()
+            optimizer.step()
+            if step == 3:
+                before = net[0].weight.mean().item()
+                net[0].weight.data += 10
+    assert net[0].weight.mean().item() - before == pytest.approx(10, abs=0.5)
