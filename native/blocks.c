@@ -11,8 +11,15 @@
 enum { BLOCK = 256 };
 
 /* What a scale is: such that the largest number gets the largest integer, or one as long as the
- * block; the mean magnitude of what is not zero, or 1: then the integers are signs. */
-enum { LARGEST, LENGTH, AVERAGE, ONE };
+ * block; the mean magnitude of what is not zero, or 1: then the integers are signs. ADAPTIVE is
+ * LARGEST, except that a block with many small numbers gets logarithmic levels. */
+enum { LARGEST, LENGTH, AVERAGE, ONE, ADAPTIVE };
+
+/* Logarithmic levels: compressors/log_blocks.py has the format, and formats.py these numbers. */
+enum { OCTAVE = 128, LOST_DEPTH = 8 * OCTAVE - 4, SMALL_DEPTH = 10 * OCTAVE };
+enum { MAX_DEPTH = 24 * OCTAVE, MIN_EXCESS = 40 * OCTAVE, MIN_LOST = BLOCK / 2 };
+enum { MARGIN_8 = 4 * OCTAVE, MARGIN_4 = OCTAVE / 2 };
+enum { MIN_TOP = 30 * OCTAVE, MAX_TOP = 255 * OCTAVE - 1 };
 
 /* Returns the sum of BLOCK numbers, each half added to the other: an order that vectors keep. */
 INLINE float halved(float *restrict t)
@@ -27,6 +34,47 @@ INLINE float halved(float *restrict t)
     return t[0];
 }
 
+INLINE int32_t depth_of(float x, int32_t top) { return top - (int32_t)(magnitude(x) >> 16); }
+
+/* Returns the depth of `x`, or 0 if it is too deep to count. */
+INLINE int32_t counted_depth(float x, int32_t top)
+{
+    const int32_t depth = depth_of(x, top);
+
+    return depth & -(depth <= MAX_DEPTH);
+}
+
+/* Returns the negative scale of logarithmic levels, or 0 if the block is to have even ones.
+ * most: the bits of its largest magnitude. */
+INLINE float log_scale_of(const float *restrict x, int32_t most, int64_t levels)
+{
+    const int32_t top = (int32_t)(((uint32_t)most + 0xffff) >> 16);
+    int32_t lost = 0, total = 0, count = 0;
+
+    if (top < MIN_TOP || top > MAX_TOP) return 0;
+    for (int i = 0; i < BLOCK; i++) {
+        const int32_t depth = counted_depth(x[i], top);
+        lost += depth > LOST_DEPTH;
+        total += depth > SMALL_DEPTH ? depth : SMALL_DEPTH;
+    }
+    total -= BLOCK * SMALL_DEPTH;
+    if (lost < MIN_LOST && total < MIN_EXCESS) return 0;
+    for (int i = 0; i < BLOCK; i++) count += counted_depth(x[i], top) > SMALL_DEPTH;
+    const int32_t mean = SMALL_DEPTH + total / (count ? count : 1);
+    const int32_t lowest = mean + (levels == 7 ? MARGIN_4 : MARGIN_8);
+    const int32_t step = lowest / (int32_t)(2 * (levels - 1) - levels / 3);
+    return -float_of((uint32_t)(top << 16 | step));
+}
+
+/* Returns the magnitude of logarithmic level `k`, from 0 to `levels`. */
+INLINE float log_level(int32_t k, float scale, int32_t levels)
+{
+    const uint32_t top = magnitude(scale) & 0xffff0000, step = bits_of(scale) << 16;
+    const int32_t down = levels - k, steps = down + (down > levels / 3 ? down - levels / 3 : 0);
+
+    return float_of((top - (uint32_t)steps * step) & -(uint32_t)(k != 0));
+}
+
 INLINE float scale_of(const float *restrict x, int64_t rule, int64_t levels)
 {
     const float tiny = 0x1p-126f;
@@ -38,6 +86,7 @@ INLINE float scale_of(const float *restrict x, int64_t rule, int64_t levels)
         most = m > most ? m : most;
     }
     largest = float_of((uint32_t)most);
+    if (rule == ADAPTIVE && (scale = log_scale_of(x, most, levels)) < 0) return scale;
     if (rule == ONE) return most < 0x7f800000 ? 1 : NAN;
     if (rule == AVERAGE) {
         for (int i = 0; i < BLOCK; i++) t[i] = float_of(magnitude(x[i]));
@@ -54,6 +103,16 @@ INLINE float scale_of(const float *restrict x, int64_t rule, int64_t levels)
     return scale < tiny ? tiny : scale;
 }
 
+/* Writes BLOCK numbers in even steps between -1/2 and 1/2, without these. */
+INLINE void draw_noise(uint32_t seed, float *restrict noise)
+{
+    for (int i = 0; i < BLOCK / 2; i++) {
+        uint32_t both = drawn(seed + (uint32_t)i);
+        noise[i] = (float)(int32_t)(both & 0xffff) * 0x1p-16f - (0.5f - 0x1p-17f);
+        noise[i + BLOCK / 2] = (float)(int32_t)(both >> 16) * 0x1p-16f - (0.5f - 0x1p-17f);
+    }
+}
+
 /* Rounds x / scale to integers: to the nearest, or up or down by what is drawn. */
 INLINE void round_block(const float *restrict x, float scale, float levels, int64_t draws,
                         uint32_t seed, int8_t *restrict integers)
@@ -65,16 +124,45 @@ INLINE void round_block(const float *restrict x, float scale, float levels, int6
         for (int i = 0; i < BLOCK; i++) integers[i] = (int8_t)bits_of(x[i] / scale + shift);
         return;
     }
-    for (int i = 0; i < BLOCK / 2; i++) {  /* even steps between -1/2 and 1/2, without these */
-        uint32_t both = drawn(seed + (uint32_t)i);
-        noise[i] = (float)(int32_t)(both & 0xffff) * 0x1p-16f - (0.5f - 0x1p-17f);
-        noise[i + BLOCK / 2] = (float)(int32_t)(both >> 16) * 0x1p-16f - (0.5f - 0x1p-17f);
-    }
+    draw_noise(seed, noise);
     for (int i = 0; i < BLOCK; i++) {
         float y = x[i] / scale;
         y = y > levels ? levels : y;  /* it may be above by its last bit */
         y = y < -levels ? -levels : y;
         integers[i] = (int8_t)bits_of(y + noise[i] + shift);
+    }
+}
+
+/* Rounds x to logarithmic levels, as `round_block` does to even ones. */
+INLINE void round_log_block(const float *restrict x, float scale, int32_t levels, int64_t draws,
+                            uint32_t seed, int8_t *restrict integers)
+{
+    const int32_t top = (int32_t)(magnitude(scale) >> 16);
+    const float step = (float)(bits_of(scale) & 0xffff);
+    float noise[BLOCK];
+
+    if (draws) draw_noise(seed, noise);
+    else memset(noise, 0, sizeof noise);
+    for (int i = 0; i < BLOCK; i++) {
+        /* Vectors divide only floats. With such small integers, the truncated result is exact. */
+        const int32_t steps = (int32_t)((float)(depth_of(x[i], top) - 1) / step);
+        int32_t k = levels - 1 - (steps > levels / 3 ? (steps + levels / 3) >> 1 : steps);
+        k = k < 0 ? 0 : k;
+        const float low = log_level(k, scale, levels), high = log_level(k + 1, scale, levels);
+        k += fabsf(x[i]) - low > (high - low) * (0.5f - noise[i]);
+        integers[i] = (int8_t)(x[i] < 0 ? -k : k);
+    }
+}
+
+/* Writes the BLOCK numbers that integers of `bits` bits stand for with logarithmic levels. */
+INLINE void decode_log_block(const int8_t *restrict q, float scale, int64_t bits, float *restrict x)
+{
+    const int32_t levels = (1 << (bits - 1)) - 1;
+
+    for (int i = 0; i < BLOCK; i++) {
+        const int32_t k = q[i];
+        const float level = log_level(k < 0 ? -k : k, scale, levels);
+        x[i] = float_of(bits_of(level) | ((uint32_t)k & 0x80000000));
     }
 }
 
@@ -108,7 +196,7 @@ INLINE void pack_blocks(const float *values, int64_t count, int64_t bits, int64_
                         int64_t rule, int64_t draws, uint32_t seed, uint8_t *message, float *left)
 {
     const int64_t blocks = (count + BLOCK - 1) / BLOCK;
-    float *scales = (float *)message, padded[BLOCK];
+    float *scales = (float *)message, padded[BLOCK], decoded[BLOCK];
     uint8_t *bytes = message + 4 * blocks;
     int8_t q[BLOCK];
 
@@ -120,16 +208,21 @@ INLINE void pack_blocks(const float *values, int64_t count, int64_t bits, int64_
             x = memcpy(padded, x, (size_t)length * sizeof *x);
         }
         const float scale = scales[block] = scale_of(x, rule, levels);
-        if (rule >= AVERAGE)
+        const uint32_t own_seed = seed + (uint32_t)block * (BLOCK / 2);
+        if (rule == AVERAGE || rule == ONE)
             for (int i = 0; i < BLOCK; i++) q[i] = (int8_t)((x[i] > 0) - (x[i] < 0));
-        else round_block(x, scale, (float)levels, draws, seed + (uint32_t)block * (BLOCK / 2), q);
+        else if (scale < 0) round_log_block(x, scale, (int32_t)levels, draws, own_seed, q);
+        else round_block(x, scale, (float)levels, draws, own_seed, q);
         pack_block(q, bits, bytes);
-        if (left)
+        if (left && scale < 0) {
+            decode_log_block(q, scale, bits, decoded);
+            for (int64_t i = 0; i < length; i++) left[start + i] = x[i] - decoded[i];
+        } else if (left)
             for (int64_t i = 0; i < length; i++) left[start + i] = x[i] - (float)q[i] * scale;
     }
 }
 
-INLINE void mt_pack_blocks_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
+INLINE void mt_pack_levels_any(uint8_t *messages, int64_t rows, int64_t stride, int64_t count,
                                const float *values, float *left, const int64_t *seeds,
                                int64_t bits, int64_t levels, int64_t rule)
 {
@@ -138,7 +231,7 @@ INLINE void mt_pack_blocks_any(uint8_t *messages, int64_t rows, int64_t stride, 
                     seeds ? (uint32_t)seeds[row] : 0, messages + row * stride,
                     left ? left + row * count : NULL);
 }
-PUBLIC(mt_pack_blocks,
+PUBLIC(mt_pack_levels,
        (uint8_t *messages, int64_t rows, int64_t stride, int64_t count, const float *values,
         float *left, const int64_t *seeds, int64_t bits, int64_t levels, int64_t rule),
        (messages, rows, stride, count, values, left, seeds, bits, levels, rule))
@@ -147,6 +240,7 @@ INLINE void mt_sum_blocks_any(const uint8_t *messages, int64_t rows, int64_t str
                               float *total, int64_t bits)
 {
     const int64_t blocks = (count + BLOCK - 1) / BLOCK;
+    float decoded[BLOCK];
     int8_t q[BLOCK];
 
     for (int64_t block = 0; block < blocks; block++) {
@@ -156,7 +250,12 @@ INLINE void mt_sum_blocks_any(const uint8_t *messages, int64_t rows, int64_t str
             const uint8_t *message = messages + row * stride;
             const float scale = ((const float *)message)[block];
             unpack_block(message + 4 * blocks + BLOCK / 8 * bits * block, bits, q);
-            if (row == 0)
+            if (scale < 0) {
+                decode_log_block(q, scale, bits, decoded);
+                if (row == 0) memcpy(into, decoded, (size_t)length * sizeof *into);
+                else
+                    for (int64_t i = 0; i < length; i++) into[i] += decoded[i];
+            } else if (row == 0)
                 for (int64_t i = 0; i < length; i++) into[i] = (float)q[i] * scale;
             else
                 for (int64_t i = 0; i < length; i++) into[i] += (float)q[i] * scale;

@@ -18,6 +18,7 @@ The files form layers. None imports from a layer above its own, and there is no 
     exchange      exchange          the collectives that average encoded values, as generators
                   pipeline          runs such generators on real ranks
     codec calls   rows              encodes and decodes the chunks of all ranks, by kernel or torch
+                  log_blocks        the torch code for blocks whose values differ in scale
     kernels       native            binds the C kernels
                   triton_kernels    the GPU kernels; the only file that imports Triton
                   fused             checks and launches these, and imports them on first use

@@ -131,10 +131,14 @@ def _passes(user: Any, device: torch.device, compare: Callable[[], None]) -> boo
 
 
 def sample() -> Tensor:
-    """Return two chunks of 4 blocks and a short one, with denormals, ties and non-finite values."""
+    """Return two chunks of 4 blocks and a short one, with denormals, ties and non-finite values.
+
+    The values of one block differ in scale, so that it can have logarithmic levels.
+    """
     generator = torch.Generator().manual_seed(0)
     blocks = torch.randn(9, BLOCK, generator=generator, dtype=torch.float32, device="cpu")
     blocks *= blocks.new_tensor([1, 1e-38, 0, 1, 40, 1e-40, 1e5, 1, 1e-6])[:, None]
+    blocks[6, ::3] *= 1e-4
     blocks[4].round_().div_(2)
     blocks[4, 0], blocks[3, 5], blocks[7, 200] = 127, torch.nan, -torch.inf
     return blocks.view(-1)[:-99]

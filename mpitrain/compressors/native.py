@@ -22,7 +22,7 @@ _FUNCTIONS = {
     "mt_pack_signs": [*_ROWS, c_void_p],
     "mt_pack_votes": [*_ROWS, c_void_p, c_int64],
     "mt_pack_bits": [*_ROWS, c_void_p, c_float],
-    "mt_pack_blocks": [*_ROWS, c_void_p, c_void_p, *[c_int64] * 3],
+    "mt_pack_levels": [*_ROWS, c_void_p, c_void_p, *[c_int64] * 3],
     **{
         f"mt_{action}_{name}": [*_ROWS, c_int64] if name in ("blocks", "bits") else _ROWS
         for action in ("sum", "decode")

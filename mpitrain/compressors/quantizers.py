@@ -16,6 +16,7 @@ from mpitrain.compressors import native
 from mpitrain.compressors.exchange import two_step
 from mpitrain.compressors.formats import BLOCK, Rule
 from mpitrain.compressors.fused import Kernels, divide_
+from mpitrain.compressors.log_blocks import LogLevels
 from mpitrain.compressors.protocol import Residual
 from mpitrain.compressors.rows import RowCodec, mix_seeds
 from mpitrain.config import check_choice
@@ -65,23 +66,21 @@ class Blocks(RowCodec):
     def encode_rows(self, values: Tensor, messages: Tensor, residual: Residual, seeds: Any) -> None:
         grid, (rows, count) = self.grid, values.shape
         options = native.address(residual), native.address(seeds), grid.bits, grid.levels, grid.rule
-        if native.try_rows("mt_pack_blocks", messages, values, *options):
+        if native.try_rows("mt_pack_levels", messages, values, *options):
             return
         blocks = to_blocks(values)
         scales = _scales(blocks, grid)
-        if grid.rule >= Rule.AVERAGE:
-            integers = blocks.sign()
-        else:
-            integers = blocks / scales[:, None]
-            if grid.draws:
-                integers.clamp_(-grid.levels, grid.levels).add_(_noise(integers, seeds))
-            integers.round_()
+        noise = _noise(blocks, seeds) if grid.draws else None
+        integers = _round(blocks, scales, grid, noise)
+        if grid.rule == Rule.ADAPTIVE:
+            integers, scales = _with_log_levels(blocks, integers, scales, grid.bits, noise)
         for part, content in zip(
             self._split(messages, count), (scales, _pack(integers, grid.bits)), strict=True
         ):
             part.copy_(content.view(part.shape))
         if residual is not None:
-            residual.copy_(values).sub_((integers * scales[:, None]).view(rows, -1)[:, :count])
+            decoded = _to_values(integers, scales, grid)
+            residual.copy_(values).sub_(decoded.view(rows, -1)[:, :count])
 
     def _decode(self, messages: Tensor, count: int) -> Tensor:
         scales, packed = self._split(messages, count)
@@ -91,7 +90,7 @@ class Blocks(RowCodec):
         else:
             digits = [packed >> shift & (1 << bits) - 1 for shift in range(0, 8, bits)]
             integers = torch.cat(digits, 2).to(torch.int8) - _ZERO_POINT[bits]
-        return (integers * scales[..., None]).flatten(1)[:, :count]
+        return _to_values(integers, scales, self.grid).flatten(1)[:, :count]
 
     def _split(self, messages: Tensor, count: int) -> tuple[Tensor, Tensor]:
         """Return views of the scales, (rows, blocks), and the integers, (rows, blocks, bytes)."""
@@ -135,6 +134,39 @@ def _scales(blocks: Tensor, grid: Grid) -> Tensor:
     return divide_(largest, grid.levels).clamp_(min=tiny)
 
 
+def _round(blocks: Tensor, scales: Tensor, grid: Grid, noise: Tensor | None) -> Tensor:
+    """Return the integers of `blocks` for even levels, as float32."""
+    if grid.rule in (Rule.AVERAGE, Rule.ONE):
+        return blocks.sign()
+    integers = blocks / scales[:, None]
+    if noise is not None:
+        integers.clamp_(-grid.levels, grid.levels).add_(noise)
+    return integers.round_()
+
+
+def _with_log_levels(
+    blocks: Tensor, integers: Tensor, scales: Tensor, bits: int, noise: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    """Return `integers` and `scales`, replaced for the blocks that need logarithmic levels."""
+    levels = LogLevels.choose(blocks, bits)
+    if levels is None:
+        return integers, scales
+    log_integers = levels.encode(blocks, 0.5 if noise is None else 0.5 - noise)
+    integers = torch.where(levels.is_used, log_integers, integers)
+    return integers, torch.where(levels.is_used[:, 0], levels.to_scales()[:, 0], scales)
+
+
+def _to_values(integers: Tensor, scales: Tensor, grid: Grid) -> Tensor:
+    """Return the values of `integers`, which have one more dimension than `scales`."""
+    values = integers * scales[..., None]
+    if grid.rule != Rule.ADAPTIVE:
+        return values
+    levels = LogLevels.from_scales(scales[..., None], grid.bits)
+    if levels is None:
+        return values
+    return torch.where(levels.is_used, levels.decode(integers), values)
+
+
 def _noise(blocks: Tensor, seeds: Tensor) -> Tensor:
     """Return uniform noise in (-1/2, 1/2). Each random word supplies two values."""
     count = blocks.numel() // len(seeds) // 2
@@ -159,9 +191,10 @@ class Int8(Blocks):
     Sums are computed in float32. The error is at most 1/254 of the block's largest magnitude, once
     for each rank's gradients and once for the average.
 
-    A gradient below 1/254 of its block's largest becomes zero. If one input feature is hundreds of
-    times larger than the others, that happens in every step, and these weights stop learning.
-    Normalize the feature, or use `BF16`; stochastic rounding hardly helps.
+    A block gets logarithmic levels instead, in as many bytes, if half of its values would become
+    zero or several are far below that limit. The relative error is then at most 7 % for its large
+    values, and 14 % for the small ones down to its lowest level. So a layer keeps learning if its
+    inputs differ in scale by a factor of 10,000.
 
     Like the other quantizers, it sends at most twice its encoded size on any number of ranks. Each
     sender's chunk is padded to a block, so with thousands of senders a short bucket saves nothing.
@@ -180,14 +213,16 @@ class Int8(Blocks):
 
     @property
     def grid(self) -> Grid:
-        return Grid(8, 127, draws=self.rounding == "stochastic")
+        return Grid(8, 127, Rule.ADAPTIVE, draws=self.rounding == "stochastic")
 
 
 @dataclass(frozen=True)
 class Int4(Blocks):
     """Send gradients as 4-bit integers, with one float32 scale per block of 256.
 
-    The error is at most 1/14 of the block's largest magnitude.
+    The error is at most 1/14 of the block's largest magnitude. As in `Int8`, a block whose values
+    differ widely in scale gets logarithmic levels instead. They are 2 to 32 times apart, so such a
+    block relies on error feedback.
 
     Args:
         rounding: "nearest" or "stochastic", as for `Int8`.
@@ -204,7 +239,7 @@ class Int4(Blocks):
 
     @property
     def grid(self) -> Grid:
-        return Grid(4, 7, draws=self.rounding == "stochastic")
+        return Grid(4, 7, Rule.ADAPTIVE, draws=self.rounding == "stochastic")
 
 
 @dataclass(frozen=True)

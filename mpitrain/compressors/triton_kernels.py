@@ -20,10 +20,20 @@ BLOCK = tl.constexpr(formats.BLOCK)
 LENGTH = tl.constexpr(formats.Rule.LENGTH.value)
 AVERAGE = tl.constexpr(formats.Rule.AVERAGE.value)
 ONE = tl.constexpr(formats.Rule.ONE.value)
+ADAPTIVE = tl.constexpr(formats.Rule.ADAPTIVE.value)
 GROUPS = tl.constexpr(formats.GROUPS)
 GROUP = tl.constexpr(formats.GROUP)
 GAIN = tl.constexpr(formats.INT1_GAIN)
 MIN_EXPONENT = tl.constexpr(formats.MIN_EXPONENT)
+LOST_DEPTH = tl.constexpr(formats.LOST_DEPTH)
+SMALL_DEPTH = tl.constexpr(formats.SMALL_DEPTH)
+MAX_DEPTH = tl.constexpr(formats.MAX_DEPTH)
+MIN_EXCESS = tl.constexpr(formats.MIN_EXCESS)
+MIN_LOST = tl.constexpr(formats.MIN_LOST)
+MARGIN_8 = tl.constexpr(formats.MARGINS[8])
+MARGIN_4 = tl.constexpr(formats.MARGINS[4])
+MIN_TOP = tl.constexpr(formats.MIN_TOP)
+MAX_TOP = tl.constexpr(formats.MAX_TOP)
 
 
 def _kernel(function: Any) -> Any:
@@ -62,17 +72,23 @@ def encode(
         decoded = _encode_signs(x, message, block, blocks)
     else:
         scale = _scale(x, LEVELS, RULE)
-        if RULE >= AVERAGE:
+        noise = _noise(seed, key, stream + row, block) if STOCHASTIC else tl.zeros_like(x)
+        if RULE >= AVERAGE and RULE <= ONE:
             integers = (x > 0).to(tl.int32) - (x < 0).to(tl.int32)
         else:
             y = _divide(x, scale)
             y = tl.where(y == y, y, 0.0)
             if STOCHASTIC:
                 y = tl.minimum(tl.maximum(y, -LEVELS), LEVELS)
-                y += _noise(seed, key, stream + row, block)
+                y += noise
             # Adding 1.5 * 2^23 rounds to even, and leaves the integer in the low bits.
             integers = (y + 12582912.0).to(tl.int32, bitcast=True) - 0x4B400000
-        decoded = integers.to(tl.float32) * scale
+        if RULE == ADAPTIVE:
+            log_scale = _log_scale(x, BITS)
+            if log_scale < 0:
+                scale = log_scale
+                integers = _round_to_log_levels(x, scale, noise, BITS)
+        decoded = _to_values(integers, scale, BITS)
         WIDTH: tl.constexpr = BLOCK * BITS // 8
         if BITS < 8:
             digits = (integers + (8 if BITS == 4 else 1)) << (lanes // WIDTH * BITS)
@@ -299,8 +315,65 @@ def _decode_block(
         if BITS < 8:
             digits = (integers >> (lanes // WIDTH * BITS)) & (2**BITS - 1)
             integers = digits - (8 if BITS == 4 else 1)
-        x = integers.to(tl.float32) * tl.load(message.to(tl.pointer_type(tl.float32)) + block)
+        x = _to_values(integers, tl.load(message.to(tl.pointer_type(tl.float32)) + block), BITS)
     return x
+
+
+@triton.jit
+def _to_values(integers: tl.tensor, scale: tl.tensor, BITS: tl.constexpr) -> tl.tensor:
+    if scale < 0:
+        bits = _log_level(tl.abs(integers), scale, BITS).to(tl.int32, bitcast=True)
+        x = (bits | (integers >> 31 << 31)).to(tl.float32, bitcast=True)
+    else:
+        x = integers.to(tl.float32) * scale
+    return x
+
+
+@triton.jit
+def _log_scale(x: tl.tensor, BITS: tl.constexpr) -> tl.tensor:
+    """Return the scale of `LogLevels.choose`, or 0 if the block is to have even levels."""
+    magnitudes = x.to(tl.int32, bitcast=True) & 0x7FFFFFFF
+    top = (tl.max(magnitudes) - 1 >> 16) + 1
+    depths = top - (magnitudes >> 16)
+    depths = tl.where(depths > MAX_DEPTH, 0, depths)
+    lost = tl.sum((depths > LOST_DEPTH).to(tl.int32))
+    is_small = depths > SMALL_DEPTH
+    total = tl.sum(tl.where(is_small, depths - SMALL_DEPTH, 0))
+    count = tl.maximum(tl.sum(is_small.to(tl.int32)), 1)
+    lowest = SMALL_DEPTH + total // count + (MARGIN_8 if BITS == 8 else MARGIN_4)
+    HIGHEST: tl.constexpr = 2 ** (BITS - 1) - 1
+    step = lowest // (2 * (HIGHEST - 1) - HIGHEST // 3)
+    is_uneven = (total >= MIN_EXCESS) | (lost >= MIN_LOST)
+    is_used = is_uneven & (top >= MIN_TOP) & (top <= MAX_TOP)
+    return tl.where(is_used, (top | 0x8000) << 16 | step, 0).to(tl.float32, bitcast=True)
+
+
+@triton.jit
+def _round_to_log_levels(
+    x: tl.tensor, scale: tl.tensor, noise: tl.tensor, BITS: tl.constexpr
+) -> tl.tensor:
+    """See `LogLevels.encode`."""
+    word = scale.to(tl.int32, bitcast=True)
+    depths = (word >> 16 & 0x7FFF) - (x.to(tl.int32, bitcast=True) >> 16 & 0x7FFF)
+    steps = tl.maximum(depths - 1, 0) // (word & 0xFFFF)
+    HIGHEST: tl.constexpr = 2 ** (BITS - 1) - 1
+    levels_down = tl.minimum(steps, (steps + HIGHEST // 3) >> 1)
+    below = tl.maximum(HIGHEST - 1 - levels_down, 0)
+    low = _log_level(below, scale, BITS)
+    distance = (_log_level(below + 1, scale, BITS) - low) * (0.5 - noise)
+    integers = below + (tl.abs(x) - low > distance).to(tl.int32)
+    return tl.where(x < 0, -integers, integers)
+
+
+@triton.jit
+def _log_level(integers: tl.tensor, scale: tl.tensor, BITS: tl.constexpr) -> tl.tensor:
+    """Return the magnitudes of `integers`, none of which is negative."""
+    word = scale.to(tl.int32, bitcast=True)
+    HIGHEST: tl.constexpr = 2 ** (BITS - 1) - 1
+    levels_down = HIGHEST - integers
+    steps = levels_down + tl.maximum(levels_down - HIGHEST // 3, 0)
+    bits = (word >> 16 & 0x7FFF) - steps * (word & 0xFFFF)
+    return tl.where(integers != 0, bits << 16, 0).to(tl.float32, bitcast=True)
 
 
 @triton.jit

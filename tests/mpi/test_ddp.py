@@ -19,6 +19,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+import uneven_inputs
 from manual_pull import Pull, pulled
 from patience import until
 from torch import nn
@@ -685,3 +686,14 @@ def test_a_process_group_carries_stop_requests_and_swaps(gloo):
     to, source = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
     received = comm.lane("ring").swap(torch.tensor([comm.rank, -1]), to, source).result()
     assert received.tolist() == [source]
+
+
+def test_int8_keeps_the_gradients_of_small_columns(comm, gloo):
+    model = DDP(uneven_inputs.layer())
+    state = mt.register_compression(model, "int8")
+
+    uneven_inputs.loss_of(model, 0, comm.rank, comm.size).backward()
+
+    error = uneven_inputs.error_of_small_columns(model.module.weight.grad)
+    state.close()
+    assert error < uneven_inputs.MAX_ERROR

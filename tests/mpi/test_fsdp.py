@@ -17,6 +17,7 @@ import h5py
 import pytest
 import torch
 import torch.distributed as dist
+import uneven_inputs
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.distributed.device_mesh import init_device_mesh
@@ -688,3 +689,14 @@ def test_mistakes_are_refused(mesh):
     flat = shard(Net(), init_device_mesh("cpu", (mesh.size(),)))
     with pytest.raises(Disagreement, match="the ranks with the same shard"):
         mt.register_compression(flat, "int8", replicas=dist.group.WORLD)
+
+
+def test_int8_keeps_the_gradients_of_small_columns(comm, mesh):
+    model = fully_shard(uneven_inputs.layer(), mesh=mesh)
+    state = mt.register_compression(model, "int8")
+
+    uneven_inputs.loss_of(model, 0, comm.rank, comm.size).backward()
+
+    error = uneven_inputs.error_of_small_columns(model.weight.grad.full_tensor())
+    state.close()
+    assert error < uneven_inputs.MAX_ERROR

@@ -96,18 +96,17 @@ def test_top_k_is_the_error_feedback_of_the_page(manual):
     assert (weights[0] - flat(model)).norm() < (weights[0] - dense_sgd()).norm() / 4
 
 
-@pytest.mark.parametrize(("compressor", "learns"), [("int8", False), ("bf16", True)])
-def test_beside_a_huge_input_int8_erases_gradients_and_bf16_does_not(manual, compressor, learns):
-    run = manual.run(f"""
+def test_beside_a_huge_input_int8_keeps_the_other_gradients(manual):
+    run = manual.run("""
 import torch, mpitrain as mt
 mt.init()
 model = torch.nn.Linear(256, 1, bias=False)
 sgd = torch.optim.SGD(model.parameters())
-optimizer = mt.DistributedOptimizer(sgd, model, compressor={compressor!r})
+optimizer = mt.DistributedOptimizer(sgd, model, compressor="int8")
 model(torch.tensor([300.0] + [1.0] * 255)).backward()
-print(model.weight.grad[0, 1:].any().item())
+print((model.weight.grad[0, 1:] - 1).abs().max().item() < 0.14)
 """)
-    assert run.output == f"[0] {learns}\n[1] {learns}\n"
+    assert run.output == "[0] True\n[1] True\n"
 
 
 def diloco(lr, momentum):

@@ -35,6 +35,7 @@ from mpitrain.compressors.stats import Meter
 from mpitrain.gradients.arena import Arena
 from mpitrain.transports.compressed import CompressedTransport
 from tests.pure.compressors.test_compressors import meaned, normal
+from tests.pure.compressors.test_log_blocks import round_trip, uneven_blocks
 from tests.pure.synchronizers import test_kernels as rounds
 from tests.pure.synchronizers import test_lean_state as lean
 
@@ -110,6 +111,22 @@ def test_uneven_chunks_have_the_bits_of_the_c_kernels(codec, dtype):
     with only_triton(codec):
         for actual, its in zip(convert(values), expected, strict=True):
             assert_same_bits(actual, its)
+
+
+@each_dtype
+@pytest.mark.parametrize("codec", [Int8(), Int4(), Int8("stochastic")], ids=repr)
+def test_logarithmic_levels_have_the_bits_of_the_c_kernels(codec, dtype):
+    values = uneven_blocks().to(dtype).flatten()[:-7]
+    expected = round_trip(codec, values.float())
+
+    with only_triton(codec):
+        message, residual = torch.zeros_like(expected[2]), torch.empty(len(values))
+        codec.encode(values, message, residual)
+        codec.sum(message[None], values)
+
+    assert torch.equal(message, expected[2])
+    assert_same_bits(values, expected[0])
+    assert_same_bits(residual, expected[1])
 
 
 @pytest.mark.parametrize(
