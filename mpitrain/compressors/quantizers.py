@@ -99,6 +99,23 @@ class Blocks(RowCodec):
         return messages[:, : 4 * blocks].view(torch.float32), packed
 
 
+@dataclass(frozen=True)
+class _EvenBlocks(Blocks):
+    even_grid: Grid
+    seed: int
+
+    @property
+    def grid(self) -> Grid:
+        return self.even_grid
+
+
+def with_even_levels(codec: Any) -> Any:
+    """Return an encoder for `codec` that never chooses logarithmic levels."""
+    if type(codec) not in (Int8, Int4):
+        return codec
+    return _EvenBlocks(codec.grid._replace(rule=Rule.LARGEST), codec.seed)
+
+
 def reseeded(codec: Any, seed: int) -> Any:
     """Return a copy of a dataclass with `seed` mixed into its own."""
     return replace(codec, seed=mix_seeds(codec.seed, seed))

@@ -3,6 +3,7 @@
 A file has an entry for each chunk of each tensor: its bytes (int64), a digest (uint32), and the
 message. That is the encoded delta of a trained parameter, or the new value of a buffer or frozen
 parameter. It is empty where these are unchanged.
+`Int8` and `Int4` have only even levels in these files, which the jobs of any release can read.
 """
 
 import struct
@@ -16,6 +17,7 @@ from torch import Tensor
 
 from mpitrain import compressors
 from mpitrain.compressors.exchange import mean_compressor
+from mpitrain.compressors.quantizers import with_even_levels
 from mpitrain.errors import Damaged
 from mpitrain.shared_run.decisions import NOT_FINITE
 from mpitrain.shared_run.learner import Learner, flat_on_host
@@ -63,7 +65,7 @@ class Chunk:
             if codec.feedback and not final:
                 self.residual = torch.empty_like(values)
             message = values.new_zeros(codec.length(len(values)), dtype=torch.uint8)
-            codec.encode(values, message, None if final else self.residual)
+            with_even_levels(codec).encode(values, message, None if final else self.residual)
         file.write(ENTRY.pack(len(message), _checksum(message)))
         file.write(message.numpy().data)
 

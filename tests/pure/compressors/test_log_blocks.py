@@ -1,5 +1,7 @@
 """`int8` and `int4` on values that differ in scale, against numpy and training in plain torch."""
 
+import io
+import struct
 from functools import partial
 
 import numpy
@@ -10,6 +12,7 @@ from uneven_inputs import MAX_ERROR, error_of_small_columns, layer, loss_of
 import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.compressors import Int4, Int8, native
+from mpitrain.shared_run.weights import ENTRY, Chunk
 from tests.pure.compressors.test_compressors import normal
 
 CODECS = {"int8": Int8(), "int4": Int4()}
@@ -198,3 +201,11 @@ def test_a_layer_learns_beside_an_input_in_the_thousands(size, options):
     losses = run(size, program)
 
     assert max(losses) < trained_loss() + 0.2  # a tenth of the loss before training
+
+
+@pytest.mark.parametrize("codec, largest", [(mt.Int8(), 127), (mt.Int4(), 7)])
+def test_the_files_of_a_shared_run_have_only_even_levels(codec, largest):
+    values, file = torch.tensor([10_000.0] + [1.0] * 255), io.BytesIO()
+    Chunk("weight", slice(256), values, trained=True, codec=codec).write(file, values, final=False)
+    (scale,) = struct.unpack_from("<f", file.getvalue(), ENTRY.size)
+    assert scale == pytest.approx(10_000 / largest)
