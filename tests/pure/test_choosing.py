@@ -29,7 +29,8 @@ def test_the_calculated_shares_of_the_page_are_what_its_command_prints(capsys):
 
 
 def test_the_page_names_the_speedups_that_a_recommendation_needs():
-    int8, lean = (constants.METHODS[name].min_speedup for name in ("int8", "lean_diloco"))
+    int8, int4, lean = (constants.METHODS[x].min_speedup for x in ("int8", "int4", "lean_diloco"))
+    assert int8 < int4 < lean and f"`int4` {int4} times" in PAGE
     assert f"`int8` must be {int8} times" in PAGE and f"`lean_diloco` at least {lean} times" in PAGE
 
 

@@ -22,7 +22,7 @@ from mpitrain.cli.perfmodel import constants, links, network, profiles
 from mpitrain.errors import UsageError
 from mpitrain.synchronizers.protocol import traits_of
 
-GUIDE_METHODS = "int8,lean_diloco,lean_diloco(overlap=True)"
+GUIDE_METHODS = "int8,int4,lean_diloco,lean_diloco(overlap=True)"
 METHODS = (
     "bf16,int8,int4,power_sgd,top_k,gtop_k,local_sgd,local_sgd+int8,diloco,diloco+int8,"
     "cocod,gossip,stale,one_bit_diloco,one_bit_diloco(overlap=True),"

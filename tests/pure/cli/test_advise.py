@@ -291,6 +291,13 @@ def test_lean_diloco_is_the_only_synchronizer_that_is_recommended(methods, capsy
     assert "lean" in capsys.readouterr().out.splitlines()[1].lower()
 
 
+@pytest.mark.parametrize("gigabits, method", [(5, "int8"), (2, "int4"), (1, "lean")])
+def test_int4_is_recommended_between_int8_and_lean_diloco(gigabits, method, capsys):
+    words = "--profile=bert_base", "--ranks=8", f"--links={gigabits} Gbit/s, 50 us"
+    answer, *_ = advise(capsys, *words, "--methods=int8,int4,lean_diloco")
+    assert method in answer.splitlines()[1]
+
+
 @pytest.mark.parametrize("per_node, between", [(1, "ranks"), (4, "nodes"), (12, "ranks")])
 def test_lean_diloco_is_predicted_with_the_replicas_that_it_chooses(per_node, between):
     names = "lean_diloco", "lean_diloco(between='ranks')", "lean_diloco(between='nodes')"
@@ -323,6 +330,7 @@ def test_the_answer_precedes_the_assumptions_and_the_methods_of_the_guide(tmp_pa
     assert list(rows_of(table)) == [
         "dense (the defaults)",
         'compressor="int8"',
+        'compressor="int4"',
         'synchronizer="lean_diloco"',
         "synchronizer=mt.LeanDiLoCo(overlap=True)",
     ]
