@@ -38,18 +38,21 @@ class LeanDiLoCo:
       momentum).
     - Adam and AdamW: the first beta, which is their momentum, is at most 0.3. The rate is
       multiplied by 0.2 min(s, 2). A decoupled weight decay is divided by s.
-    - Muon: as Adam, with a momentum of at most 0.8.
+    - Muon: the momentum is at most 0.85. The rate is multiplied by 1.5, and the weight decay is
+      divided by s. It keeps most of its momentum, or it would orthogonalize mostly noise.
     - Above 4 replicas, the second beta of torch's Adam is raised to the power 4/n, with n at most
       32. Moments of 16 bits are too coarse for that, and keep your beta.
     - 16-bit weights would round the shorter steps away. A group that trains such weights takes
-      steps as long as in dense training, and its mean delta is scaled down instead. At high rates
-      that costs a little.
+      steps at least as long as in dense training, and its mean delta is scaled down instead. At
+      high rates that costs a little.
 
     Schedulers, logs and checkpoints see your settings. Step hooks may see the converted ones, and
     so does a closure that is passed by position under DDP or FSDP2.
 
     **Outer step.** The mean delta d is multiplied by the part of s that the rate has not taken.
     Then v = 0.8 v + d, and the weights move by 1.5 d + 0.7 v. Residuals decay by 0.9 per round.
+    For Muon's parameters, d is multiplied by 0.4 s / 1.5, v = 0.6 v + d, and the weights move by
+    1.5 d + 0.4 v.
 
     **Rare rows**, as in an embedding, have second moments near zero on most replicas. Every 16
     steps, the replicas therefore scale Adam's `exp_avg_sq` to their common means by row and by

@@ -50,17 +50,18 @@ def convert(optimizer: Any, group: Group, replicas: int) -> Group:
     """Return the values of `OneBitDiLoCo`, which assumes that noise dominates the gradients."""
     rule = update_rule(optimizer)
     noise = 1.0 if rule == "sgd" else sqrt(min(replicas, MAX_REPLICAS))
-    return converted_values(rule, group, noise, rate=noise / GAIN)
+    max_beta = MUON_MOMENTUM if rule == "muon" else INNER_MOMENTUM
+    return converted_values(rule, group, noise, noise / GAIN, max_beta)
 
 
 def converted_values(
-    rule: str | None, group: Group, noise: float, rate: float, max_beta: float = INNER_MOMENTUM
+    rule: str | None, group: Group, noise: float, rate: float, max_beta: float
 ) -> Group:
     """Return the values that replace those of one parameter group.
 
     With them, a steady gradient moves the weights `rate` times as far as before. The outer step
     must multiply that by `noise / rate`, for Adam and Muon divide by the size of one replica's
-    gradient, which is `noise` times that of the mean.
+    gradient, which is `noise` times that of the mean. `max_beta` limits the momentum of these two.
     """
     if rule == "sgd":
         momentum = min(group["momentum"], INNER_MOMENTUM)
@@ -68,7 +69,7 @@ def converted_values(
         return {"lr": group["lr"] * factor, "momentum": momentum}
     values = {"lr": group["lr"] * rate}
     if rule == "muon":
-        values["momentum"] = min(group["momentum"], MUON_MOMENTUM)
+        values["momentum"] = min(group["momentum"], max_beta)
     else:
         first, *others = group["betas"]
         is_tensor = isinstance(first, torch.Tensor)

@@ -16,6 +16,10 @@ OUTER_MOMENTUM = 0.8
 BASE_RATE = 1 - OUTER_MOMENTUM  # of the dense one; the outer momentum supplies the rest
 MAX_RATE = 2 * BASE_RATE  # with more, the replicas drift too far apart within a round
 MAX_BETA = 0.3  # Adam's first; with 0.1, high rates are less stable
+# Muon orthogonalizes its momentum, so it must average the gradients itself, before the outer step.
+MUON_MOMENTUM = 0.85
+MUON_OUTER_MOMENTUM = 0.6
+MUON_RATE = 1.5  # of the dense one; from 1.2 to 2 it learns about as much
 FEW_REPLICAS = 4  # with more, each sees so little of the batch that its second moments need longer
 MANY_REPLICAS = 32  # the most with which that was measured
 UNCONVERTED_GAIN = BASE_RATE * GAIN  # settings that were converted for `OneBitDiLoCo` still fit
@@ -33,7 +37,8 @@ class LeanSettings:
         """Return the values that replace those of `group` in one update."""
         rule = self._rule_of(optimizer)
         noise = 1.0 if rule == "sgd" else self._noise.ratio
-        values = converted_values(rule, group, noise, self._rate(rule, group), MAX_BETA)
+        max_beta = MUON_MOMENTUM if rule == "muon" else MAX_BETA
+        values = converted_values(rule, group, noise, self._rate(rule, group), max_beta)
         replicas = min(self._noise.replicas, MANY_REPLICAS)
         if replicas > FEW_REPLICAS and _has_wide_moments(optimizer, group):
             first, second = values["betas"]
@@ -50,10 +55,16 @@ class LeanSettings:
         for member in self._members:
             rule = self._rule_of(member)
             noise = 1.0 if rule == "sgd" else self._noise.latest_ratio
+            share = 1 - MUON_OUTER_MOMENTUM if rule == "muon" else BASE_RATE
             for group in member.param_groups:
-                gain = noise * BASE_RATE / self._rate(rule, group)
+                gain = noise * share / self._rate(rule, group)
                 gains |= dict.fromkeys(self._indices_of(group), gain)
         return gains
+
+    def muon_indices(self) -> set[int]:
+        """Return the indices of the parameters that a converted Muon trains."""
+        muons = (member for member in self._members if self._rule_of(member) == "muon")
+        return {i for muon in muons for group in muon.param_groups for i in self._indices_of(group)}
 
     def adam_states(self) -> dict[int, dict[str, Any]]:
         """Return the state of each parameter that an Adam trains, by its index. It may be empty."""
@@ -70,6 +81,8 @@ class LeanSettings:
 
     def _rate(self, rule: str | None, group: Group) -> float:
         """Return the length of this round's steps, as a share of those in dense training."""
+        if rule == "muon":
+            return MUON_RATE
         if _trains_16_bits(group):
             return 1.0  # shorter ones would be rounded away
         return BASE_RATE if rule == "sgd" else min(BASE_RATE * self._noise.ratio, MAX_RATE)

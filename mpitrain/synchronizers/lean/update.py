@@ -6,6 +6,12 @@ A steady delta moves the weights 1 / (1 - 0.8) times as far, as with Nesterov's 
 of the step answers to the latest round, which damps the momentum at high learning rates. There is a
 limit: a delta that alternates moves them 1.5 + 0.7 / 1.8 times as far, and from 2 on, weights that
 converge within a round would oscillate.
+
+Muon keeps most of its own momentum, so its parameters get less of the outer one:
+
+    d = gain * mean delta        v = 0.6 v + d        step = 1.5 d + 0.4 v
+
+In both cases, as in `OneBitDiLoCo`, a steady v equals the step. So a stored v fits any of them.
 """
 
 from collections.abc import Sequence
@@ -15,15 +21,21 @@ from mpitrain.compressors.narrow_residuals import NarrowResiduals
 from mpitrain.gradients.arena import Part
 from mpitrain.synchronizers.diloco import DiLoCo
 from mpitrain.synchronizers.lean.noise import NoiseEstimate
-from mpitrain.synchronizers.lean.settings import OUTER_MOMENTUM, UNCONVERTED_GAIN, LeanSettings
+from mpitrain.synchronizers.lean.settings import (
+    MUON_OUTER_MOMENTUM,
+    OUTER_MOMENTUM,
+    UNCONVERTED_GAIN,
+    LeanSettings,
+)
 from mpitrain.synchronizers.local_steps.kernels import OuterStep
 from mpitrain.synchronizers.local_steps.replica import Replica, launch
 from mpitrain.synchronizers.one_bit_diloco import OneBitUpdate
 from mpitrain.synchronizers.rounds import Tools
 from mpitrain.transports.compressed import CompressedTransport, bucket_compressor
 
-DELTA_WEIGHT, VELOCITY_WEIGHT = 1.5, 0.7
-LOOKAHEAD = VELOCITY_WEIGHT / DELTA_WEIGHT
+DELTA_WEIGHT = 1.5
+STEP = OuterStep(DELTA_WEIGHT, OUTER_MOMENTUM, lookahead=0.7 / DELTA_WEIGHT)
+MUON_STEP = OuterStep(DELTA_WEIGHT, MUON_OUTER_MOMENTUM, lookahead=0.4 / DELTA_WEIGHT)
 RESIDUAL_DECAY = 0.9  # per round
 
 
@@ -56,8 +68,8 @@ class LeanUpdate(OneBitUpdate):
         return self.synchronizes and compressor is not None and needs_residual_memory(compressor)
 
     def outer_steps(self, indices: Sequence[int]) -> list[OuterStep]:
-        gains, steps = self._settings.outer_gains(), super().outer_steps(indices)
+        gains, with_muon = self._settings.outer_gains(), self._settings.muon_indices()
         return [
-            step._replace(gain=gains.get(index, UNCONVERTED_GAIN), lookahead=LOOKAHEAD)
-            for index, step in zip(indices, steps, strict=True)
+            (MUON_STEP if i in with_muon else STEP)._replace(gain=gains.get(i, UNCONVERTED_GAIN))
+            for i in indices
         ]

@@ -231,3 +231,38 @@ def test_another_packages_adamw_with_a_tensor_rate_gets_no_changing_float():
     trained(3, 8, make, synchronizer=mt.LeanDiLoCo(2, adjust_optimizer="adamw"))
     assert len(floats) == 1 < len(decays)
     assert max(decays) == pytest.approx(DECAY)
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
+def test_muon_equals_plain_torch():
+    def step(net, optimizer, replica, number):
+        net[0].grad = normal(0, 6, 8) + normal(1 + 2 * number + replica, 6, 8)
+        optimizer.step()
+
+    def program(comm):
+        net = torch.nn.ParameterList([normal(0, 6, 8)])
+        inner = torch.optim.Muon(net, LR, DECAY)
+        opt = mt.DistributedOptimizer(
+            inner, net, comm, synchronizer="lean_diloco", compressor=EXACT
+        )
+        for number in range(16):
+            step(net, opt, comm.rank, number)
+        return net[0].detach()
+
+    nets = [[normal(0, 6, 8)] for _ in range(2)]
+    optimizers = [torch.optim.Muon(net, 1.5 * LR, momentum=0.85) for net in nets]
+    anchor, velocity, signal, ratios = normal(0, 6, 8), 0, 1.0, [1.0, 1.0]
+    for first in range(0, 16, 4):
+        for replica, (net, optimizer) in enumerate(zip(nets, optimizers, strict=True)):
+            net[0].copy_(anchor)
+            optimizer.param_groups[0]["weight_decay"] = DECAY / ratios[-2]
+            for number in range(first, first + 4):
+                step(net, optimizer, replica, number)
+        deltas = torch.stack([net[0] for net in nets]) - anchor
+        mean = deltas.mean(0) * 0.4 * ratios[-1] / 1.5
+        velocity = 0.6 * velocity + mean
+        anchor = anchor + 1.5 * mean + 0.4 * velocity
+        signal = (signal + (deltas.mean(0).square().mean() / deltas.square().mean()).item()) / 2
+        ratios.append(max(signal, 1 / 2) ** -0.5)
+
+    torch.testing.assert_close(run(2, program, turns=True)[0], anchor, rtol=0, atol=1e-5)
