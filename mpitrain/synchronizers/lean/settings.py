@@ -32,15 +32,16 @@ class LeanSettings:
         self._members = state_holders(tools.optimizer) if adjust_optimizer else []
         self._stated_rule = adjust_optimizer if isinstance(adjust_optimizer, str) else None
         self._noise, self._indices = noise, _indices_by_id(tools)
+        self._trained: set[int] = set()  # the ids of the 16-bit parameters that have trained
 
     def convert(self, optimizer: Any, group: Group) -> Group:
         """Return the values that replace those of `group` in one update."""
         rule = self._rule_of(optimizer)
         noise = 1.0 if rule == "sgd" else self._noise.ratio
         max_beta = MUON_MOMENTUM if rule == "muon" else MAX_BETA
-        values = converted_values(rule, group, noise, self._rate(rule, group), max_beta)
+        values = converted_values(rule, group, noise, self._rate(optimizer, group), max_beta)
         replicas = min(self._noise.replicas, MANY_REPLICAS)
-        if replicas > FEW_REPLICAS and _has_wide_moments(optimizer, group):
+        if replicas > FEW_REPLICAS and self._has_wide_moments(optimizer, group):
             first, second = values["betas"]
             values["betas"] = first, second ** (FEW_REPLICAS / replicas)
         lr = values["lr"]
@@ -57,7 +58,7 @@ class LeanSettings:
             noise = 1.0 if rule == "sgd" else self._noise.latest_ratio
             share = 1 - MUON_OUTER_MOMENTUM if rule == "muon" else BASE_RATE
             for group in member.param_groups:
-                gain = noise * share / self._rate(rule, group)
+                gain = noise * share / self._rate(member, group)
                 gains |= dict.fromkeys(self._indices_of(group), gain)
         return gains
 
@@ -79,25 +80,30 @@ class LeanSettings:
     def _rule_of(self, optimizer: Any) -> str | None:
         return update_rule(optimizer) or self._stated_rule
 
-    def _rate(self, rule: str | None, group: Group) -> float:
+    def _rate(self, optimizer: Any, group: Group) -> float:
         """Return the length of this round's steps, as a share of those in dense training."""
+        rule = self._rule_of(optimizer)
         if rule == "muon":
             return MUON_RATE
-        if _trains_16_bits(group):
+        if self._has_trained_16_bits(optimizer, group):
             return 1.0  # shorter ones would be rounded away
         return BASE_RATE if rule == "sgd" else min(BASE_RATE * self._noise.ratio, MAX_RATE)
 
+    def _has_trained_16_bits(self, optimizer: Any, group: Group) -> bool:
+        """Freezing does not change the answer, or the outer gain would not fit the round's rate.
+
+        After a resume, the optimizer's state tells which frozen parameters have trained.
+        """
+        narrow = [param for param in group["params"] if param.dtype.itemsize == 2]
+        self._trained.update(id(x) for x in narrow if x.requires_grad or optimizer.state.get(x))
+        return any(id(param) in self._trained for param in narrow)
+
+    def _has_wide_moments(self, optimizer: Any, group: Group) -> bool:
+        """Moments of 16 or 8 bits would round the updates of a longer average away."""
+        return update_rule(optimizer) in ADAMS and not self._has_trained_16_bits(optimizer, group)
+
     def _indices_of(self, group: Group) -> list[int]:
         return [self._indices[id(param)] for param in group["params"] if id(param) in self._indices]
-
-
-def _trains_16_bits(group: Group) -> bool:
-    return any(param.requires_grad and param.dtype.itemsize == 2 for param in group["params"])
-
-
-def _has_wide_moments(optimizer: Any, group: Group) -> bool:
-    """Moments of 16 or 8 bits would round the updates of a longer average away."""
-    return update_rule(optimizer) in ADAMS and not _trains_16_bits(group)
 
 
 def _indices_by_id(tools: Tools) -> dict[int, int]:

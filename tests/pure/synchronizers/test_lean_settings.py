@@ -266,3 +266,20 @@ def test_muon_equals_plain_torch():
         ratios.append(max(signal, 1 / 2) ** -0.5)
 
     torch.testing.assert_close(run(2, program, turns=True)[0], anchor, rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize("trains_at_first, rate", [(True, 1), (False, 0.2)])
+def test_freezing_16_bit_weights_does_not_change_their_groups_rate(trains_at_first, rate):
+    def program(comm):
+        net = torch.nn.ParameterList([torch.zeros(4), torch.zeros(4, dtype=torch.bfloat16)])
+        net[1].requires_grad_(trains_at_first)
+        inner, rates = SGD(net, 1), []
+        inner.register_step_pre_hook(lambda *_: rates.append(inner.param_groups[0]["lr"]))
+        opt = mt.DistributedOptimizer(inner, net, comm, synchronizer="lean_diloco")
+        opt.step()
+        net[1].requires_grad_(False)
+        opt.step()
+        opt.synchronize()
+        return rates
+
+    assert run(2, program, turns=True)[0] == pytest.approx([rate, rate])
