@@ -7,8 +7,9 @@ and schedule, reaches a method's held-out loss. It is interpolated in the logari
 runs of all, half and a quarter of the steps. So values below 0.25 are extrapolated.
 
 It trains the runs that the CSV file lacks, and prints the tables. docs/figures/step_efficiency.csv
-has our runs. Replicas are threads; dense training is plain torch. All use AdamW without clipping,
-and the schedule of `tests.worth`. The dense rates and `lean_diloco` were tuned on seeds 0 to 2.
+has our runs. Replicas are threads; dense training is plain torch. All use the schedule of
+`tests.worth`, no clipping, and AdamW for the weights that a task does not give to Muon. The dense
+rates and `lean_diloco` were tuned on seeds 0 to 2; its conversion of Muon, on other tasks.
 """
 
 import copy
@@ -19,6 +20,7 @@ import sys
 import sysconfig
 from collections import Counter
 from functools import cache
+from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 from statistics import mean
@@ -52,6 +54,7 @@ class Task:
     """`rows()` returns the samples, and `loss(weights, rows)` the mean loss of some."""
 
     is_divided = False  # each replica draws from its own part of the rows, in their order
+    muon = ()  # the indices of the weights that Muon trains
 
 
 class Orbits(Task):
@@ -167,7 +170,24 @@ class Ratings(Task):
         return F.mse_loss(ratings(*weights), ratings(*self.factors))
 
 
-TASKS = {task.__name__: task for task in (*Task.__subclasses__(), WordsByFile, WordsByLabel)}
+class OrbitsMuon(Orbits):
+    muon = range(5)
+
+
+class FlowMuon(Flow):
+    """AdamW trains the first and the last layer."""
+
+    muon = 1, 2
+
+
+class BytesMuon(Bytes):
+    """AdamW trains the embeddings and the head."""
+
+    muon = range(3, 11)
+
+
+VARIANTS = WordsByFile, WordsByLabel, OrbitsMuon, FlowMuon, BytesMuon
+TASKS = {task.__name__: task for task in (*Task.__subclasses__(), *VARIANTS)}
 
 
 class Case(NamedTuple):
@@ -190,6 +210,14 @@ CASES = [
     Case("Bytes", 32, 2, 0.004),
     Case("Words", 32, 4, 0.032),
 ]
+MUON_CASES = [
+    Case("OrbitsMuon", 4, 16, 0.008),
+    Case("FlowMuon", 4, 8, 0.016),
+    Case("BytesMuon", 4, 2, 0.008),
+    Case("OrbitsMuon", 16, 16, 0.016),
+    Case("FlowMuon", 16, 8, 0.016),
+    Case("BytesMuon", 16, 2, 0.016),
+]
 HARD_CASES = [  # for the DiLoCos, with and without saves
     Case("Orbits", 4, 64, 0.032),
     Case("Words", 4, 16, 0.016),
@@ -209,6 +237,40 @@ def make_task(name):
     return task, rows[held_out], rows[others.sort().values if task.is_divided else others]
 
 
+def orthogonalize(x, ns_coefficients, ns_steps, eps):
+    """Muon's iteration in float32. torch's is in bfloat16, which is slow on many CPUs."""
+    if len(x) > len(x.T):
+        return orthogonalize(x.T, ns_coefficients, ns_steps, eps).T
+    a, b, c = ns_coefficients
+    x = x / x.norm().clamp(min=eps)
+    for _ in range(ns_steps):
+        gram = x @ x.T
+        x = x.addmm(gram.addmm(gram, gram, beta=b, alpha=c), x, beta=a)
+    return x
+
+
+class Several(torch.optim.Optimizer):
+    """`DistributedOptimizer` takes one optimizer, which may hold others, as torchtitan's does."""
+
+    def __init__(self, optimizers):
+        super().__init__([group for each in optimizers for group in each.param_groups], {})
+        self.optimizers = optimizers
+
+    def step(self, closure=None):
+        for each in self.optimizers:
+            each.step()
+
+
+def make_optimizer(task, model, rate):
+    """Return AdamW, or Muon with its default momentum and decay, or both."""
+    optimizers = []
+    if matrices := [model[i] for i in task.muon]:
+        optimizers.append(torch.optim.Muon(matrices, rate, adjust_lr_fn="match_rms_adamw"))
+    if others := [weight for i, weight in enumerate(model) if i not in task.muon]:
+        optimizers.append(torch.optim.AdamW(others, rate, (0.9, 0.99), weight_decay=0, fused=True))
+    return Several(optimizers) if len(optimizers) > 1 else optimizers[0]
+
+
 def train(name, replicas, batch, rate, method, steps, seed):
     """Return the held-out loss."""
     task, held_out, rows = make_task(name)
@@ -219,14 +281,12 @@ def train(name, replicas, batch, rate, method, steps, seed):
     batches = rows[first + torch.randint(count, (steps, replicas, batch))]
     method, saves, _ = method.partition(WITH_SAVES)
 
-    def adamw(model):
-        return torch.optim.AdamW(model, rate, (0.9, 0.99), weight_decay=0, fused=True)
-
     def fit(model, optimizer, batches):
         weights = list(model)
         for step, rows in enumerate(batches):
             factor = min((step + 1) / (0.05 * steps), 1, (steps - step) / (0.3 * steps))
-            optimizer.param_groups[0]["lr"] = rate * factor
+            for group in optimizer.param_groups:
+                group["lr"] = rate * factor
             optimizer.zero_grad()
             task.loss(weights, rows).backward()
             optimizer.step()
@@ -235,13 +295,13 @@ def train(name, replicas, batch, rate, method, steps, seed):
 
     def program(comm):
         replica, options = copies[comm.rank], method_spec.options(method)
-        inner = adamw(replica)
+        inner = make_optimizer(task, replica, rate)
         optimizer = mt.DistributedOptimizer(inner, replica, comm, schedule="at_end", **options)
         fit(replica, optimizer, batches[:, comm.rank])
         optimizer.synchronize()
 
     if method == "dense":
-        fit(model, adamw(model), batches.flatten(1, 2))
+        fit(model, make_optimizer(task, model, rate), batches.flatten(1, 2))
     else:
         copies = [model, *(copy.deepcopy(model) for _ in range(replicas - 1))]
         threaded.run(replicas, program, seconds=600, turns=True)
@@ -290,6 +350,7 @@ def report(path, methods):
 if __name__ == "__main__":
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
+    import_module("torch.optim._muon")._zeropower_via_newtonschulz = orthogonalize
     runs = Path(sys.argv[1])
     if not runs.exists():
         runs.write_text("task,replicas,batch,rate,method,steps,seed,loss\n")
