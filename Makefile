@@ -1,7 +1,8 @@
 # `make help` lists the targets. Two environments, one per MPI: MPI=mpich (default) or MPI=openmpi.
 
 MPI ?= mpich
-PYTHON ?= python3
+# h5py has no wheel for Python 3.15 yet.
+PYTHON ?= python$(file <.python-version)
 # Options for pip where it installs torch. Left out, the build that fits: without a GPU the one for CPUs,
 # if that index answers within 5 s; else the default index's, which brings gigabytes of CUDA along.
 # `make run TORCH_ARGS=` takes the default index's at once.
@@ -66,7 +67,7 @@ test-pure test-2 test-3 test-4 test-5 test-system test-cuda test-lowest test-new
 test-2 test-3 test-4 test-5:  ## the multi-rank tests on so many ranks; ARGS="-- -k name"
 test-lowest:  ## training, checkpoints and the Trainers with the lowest versions of setup.cfg; 7 GB
 test-newest:  ## the same, and more of the backend and FSDP2, with the newest versions; 7 GB
-test-torchtitan:  ## torchtitan from its package, with methods, stops and resumes; Python 3.11, 6 GB
+test-torchtitan:  ## torchtitan from its package, with methods, stops and resumes; 6 GB
 test-pure:  ## the tests that need no MPI
 test-system:  ## the tests of the commands, which start their own ranks
 test-cuda:  ## the tests that need a GPU, on 2 ranks; TORCH_ARGS must have given a torch for CUDA
@@ -153,10 +154,10 @@ clean:  ## remove the environments and what was built
 
 # Stamps: a step runs again only when what it depends on has changed.
 $(VENV)/.created .venv-docs/.created .venv-torchtitan/.created:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
-		{ echo "$(PYTHON) is older than Python 3.10; set PYTHON=python3.11"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+		{ echo "$(PYTHON) is missing or too old: install Python 3.14, or set PYTHON to it"; exit 1; }
 	@$(PYTHON) -m venv $(@D) || \
-		{ echo "no venv: apt-get install python3-venv, or set PYTHON"; rm -rf $(@D); exit 1; }
+		{ echo "no venv: install Python's venv module, or set PYTHON"; rm -rf $(@D); exit 1; }
 	@touch $@
 
 $(VENV)/.packages: $(VENV)/.created constraints.txt

@@ -51,7 +51,7 @@ class BuildWithNative(build_py):
 class PlatformWheel(bdist_wheel):
     """One wheel for every Python of a platform.
 
-    The library needs no Python, and the extension module is left alone by those before 3.11.
+    The library needs no Python, and the extension module uses its stable ABI.
     """
 
     def finalize_options(self):

@@ -7,7 +7,6 @@ With `-- program ...` it only sets Slurm's variables, the terminal and the cores
 """
 
 import atexit
-import bdb
 import contextlib
 import faulthandler
 import os
@@ -202,8 +201,6 @@ def _end(run_dir, me, error, signalled=False):
         os._exit(0)
     if isinstance(error, KeyboardInterrupt):
         _fail(run_dir, me, "KeyboardInterrupt", "interrupted", "", 130)
-    if isinstance(error, bdb.BdbQuit) and not os.isatty(0):
-        error = errors.UsageError(NO_INPUT).with_traceback(error.__traceback__)
     if first := isinstance(error, errors.Error) and _handled_by_program(error):
         if isinstance(error, errors.Disagreement):  # in a call that has not noted it
             handled.note(first)
@@ -253,7 +250,7 @@ def run(argv):
 def _exit_message(stop):
     """Return the cause to report for a SystemExit."""
     frame, _ = list(traceback.walk_tb(stop.__traceback__))[-1]
-    if frame.f_code.co_filename.endswith("/pdb.py") and not os.isatty(0):  # BdbQuit before 3.14
+    if frame.f_code.co_filename.endswith("/pdb.py") and not os.isatty(0):
         return NO_INPUT + _place(stop)
     return f"exit code {stop.code}" if isinstance(stop.code, int) else str(stop.code)
 

@@ -3,7 +3,7 @@
 #define MT_AGAIN_H
 
 #define PY_SSIZE_T_CLEAN
-#define Py_LIMITED_API 0x030b0000 /* one file serves every Python from 3.11 on */
+#define Py_LIMITED_API 0x030e0000 /* one file serves every Python from 3.14 on */
 #include <Python.h>
 
 #include "runner.h"

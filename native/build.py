@@ -5,7 +5,7 @@
 The default FILE is mpitrain/_native/libmpitrain.so, where mpitrain looks for it. CC names the
 compiler (default: cc, then gcc, then clang); CFLAGS are added. Where there is an nvcc (NVCC names
 it), folds.cu becomes a library of its own beside it, unless that is newer than its sources.
-The extension module (see again.c) is left out where there is no Python.h, or a Python before 3.11.
+The extension module (see again.c) is left out where there is no Python.h.
 Standard library only, for setup.py calls `build` before anything is installed.
 """
 
@@ -87,7 +87,7 @@ def _build_extension(command, output):
     """Compile the extension module into `output`, where it can be; it is not needed."""
     output.unlink(missing_ok=True)  # what was built for another Python, or another interface
     headers = sysconfig.get_path("include")
-    if sys.version_info < (3, 11) or not Path(headers, "Python.h").exists():
+    if not Path(headers, "Python.h").exists():
         return
     made = f"{output}.{os.getpid()}"
     try:

@@ -56,7 +56,7 @@ THIRD_PARTY = {
     "runtime.staging_progress": {"tqdm"},
     "transformers": {"torch", "transformers", "accelerate", "safetensors"},
     "optim.hooks.accelerate_state": {"torch", "accelerate"},
-    "optim.optimizer": {"torch", "typing_extensions"},  # which torch requires
+    "optim.optimizer": {"torch"},
     "lightning": {"torch"},
     "lightning.framework": {"lightning"},
     "pytorch_lightning.framework": {"pytorch_lightning", "lightning_fabric"},

@@ -4,12 +4,11 @@ typed.py hands this file to mypy, which reports a `type: ignore` on a line that 
 """
 
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, assert_type
 
 import torch
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.parallel import DistributedDataParallel
-from typing_extensions import assert_type
 
 import mpitrain as mt
 from mpitrain import horovod as hvd

@@ -1,7 +1,7 @@
 #!/bin/bash
 # versions.sh lowest|newest: tests training, checkpoints, the backend, FSDP2 and both Trainers with
-# the lowest versions that setup.cfg admits (they need Python 3.10 or 3.11), or the newest that pip
-# finds. Each environment, with torch for CUDA, takes 7 GB and is kept.
+# the lowest versions that setup.cfg admits, or the newest that pip finds.
+# Each environment, with torch for CUDA, takes 7 GB and is kept.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -31,10 +31,8 @@ on_ranks 2 tests/mpi/test_{verbs,optimizer,checkpoint,backend}.py -m "not long"
 on_ranks 8 tests/mpi/test_fsdp_meshes.py
 "$python" -m pytest -q -m "not rare" tests/pure/utils/test_private_names.py \
     tests/pure/optim/test_users_models.py tests/pure/gradients/test_left_behind.py
-if [ "$1" = lowest ]; then
-    on_ranks 4 tests/mpi/test_{fsdp,ddp_nodes,dcp,several_optimizers}.py -m "not gloo_mesh"
-else
-    on_ranks 4 tests/mpi/test_{fsdp,ddp_nodes,dcp,several_optimizers}.py
+on_ranks 4 tests/mpi/test_{fsdp,ddp_nodes,dcp,several_optimizers}.py
+if [ "$1" = newest ]; then
     on_ranks 3 tests/mpi/test_backend*.py tests/torch
     "$python" -m pytest -q -o faulthandler_timeout=600 -m "not rare" \
         tests/system/test_{backend_choice,torch_distributed,hsdp,transformers_hsdp}.py

@@ -26,7 +26,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make --jobs=2 check
@@ -39,12 +39,9 @@ jobs:
       fail-fast: false
       matrix:
         mpi: [mpich, openmpi]
-        python: ["3.10", "3.13"]
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/prepare
-        with:
-          python: ${{ matrix.python }}
       - run: make test MPI=${{ matrix.mpi }}
 
   long:
@@ -59,7 +56,6 @@ jobs:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/prepare
         with:
-          python: "3.11"
           cuda: ${{ matrix.plan == 'hosted-gpus' }}
       - run: make install recipes
       - run: make install MPI=openmpi
@@ -81,7 +77,6 @@ jobs:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/prepare
         with:
-          python: "3.13"
           cuda: true
           cache: ""
       - run: make test-newest

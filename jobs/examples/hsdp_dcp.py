@@ -47,7 +47,7 @@ if step:
     method.stateful().load(f"runs/dcp/{step}", "method")  # also if the run began without it
 
 # `async_save` exchanges CPU tensors, which NCCL cannot carry.
-group = dist.new_group(backend="gloo") if device.type == "cuda" else None
+group: Any = dist.new_group(backend="gloo") if device.type == "cuda" else None
 saving: Any = None  # the future of the last save
 stop = False
 while step < 16 and not stop:

@@ -2,7 +2,7 @@
 
     mpitrain launch -n 2 jobs/examples/muon_diloco.py
 
-Needs task.py, devices.py and torch 2.9 or later. Several optimizers are passed as a list
+Needs task.py and devices.py. Several optimizers are passed as a list
 (docs/ddp.md). Under FSDP2, use a 1-D mesh (docs/fsdp.md).
 """
 

@@ -21,7 +21,7 @@ from mpitrain.executors.engine.lane import Lane
 
 BARRIERS_PER_GROUP = 1 << 32
 MAX_REUSABLE = 62  # RankSets of the same ranks: the bits of an int64 mask
-_worlds: "weakref.WeakKeyDictionary[Communicator, RankSet]" = weakref.WeakKeyDictionary()
+_worlds: weakref.WeakKeyDictionary[Communicator, RankSet] = weakref.WeakKeyDictionary()
 
 
 class BarrierState:

@@ -6,7 +6,7 @@ engine has no algorithm, the MPI library's collective is used, on host memory.
 
 from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from mpi4py import MPI
@@ -22,7 +22,6 @@ from mpitrain.executors.engine.all_to_all import Direct, RankBlocks, beats_libra
 from mpitrain.executors.engine.lane import Work
 from mpitrain.executors.runners.spans import check_one
 
-T = TypeVar("T")
 Tensors = Sequence[Tensor]
 Lists = Sequence[Tensors]
 Splits = Sequence[int]  # rows per rank; empty for equal chunks
@@ -362,7 +361,7 @@ def _all_to_all(
     return ctx.start_mpi(opts, label, lambda comm: comm.Ialltoallv(send, recv), keep), check
 
 
-def single(per_device: Sequence[T]) -> T:
+def single[T](per_device: Sequence[T]) -> T:
     """Unpack one of torch's lists that have an entry for each device of a process."""
     if len(per_device) != 1:
         raise UsageError(f"{len(per_device)} tensors for one operation; pass one per process")

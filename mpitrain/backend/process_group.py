@@ -128,7 +128,7 @@ class RankSetGroup(torch_compat.ProcessGroup):
         # devices, which fails for one written in Python.
         return [] if arguments_of("_new_process_group_helper") else [torch.device("cpu")]
 
-    def _get_backend(self, device: torch.device | str) -> "RankSetGroup":
+    def _get_backend(self, device: torch.device | str) -> RankSetGroup:
         if torch.device(device).type != "cpu":
             raise RuntimeError(f"{self._name} is the backend of the CPU, not of {device}")
         return self

@@ -241,7 +241,7 @@ def _check_child(rank: int | None, size: int | None) -> None:
         _check_request(rank, size, parent.rank, parent.size)
 
 
-def _open_world(timeout: timedelta | None) -> "Communicator":
+def _open_world(timeout: timedelta | None) -> Communicator:
     launch.load_mpi(timeout=_seconds(timeout))  # else the import starts MPI, without deadlines
     from mpitrain.backend import members
 

@@ -36,7 +36,7 @@ def translate_errors() -> Iterator[None]:
     """Apply `as_torch` to any failure in the block, except a UsageError."""
     try:
         yield
-    except (UsageError, DistBackendError):
+    except UsageError, DistBackendError:
         raise
     except Error as error:
         raise as_torch(error) from error
@@ -121,7 +121,7 @@ class AsyncWork(torch_compat.Work):
 
     _source_rank = source_rank
 
-    def get_future(self) -> "Future":
+    def get_future(self) -> Future:
         if self._future is None:
             self._future = Future(self, [stream.device for stream in self._launch_streams])
             schedule(self._future.resolve, self)
@@ -237,7 +237,7 @@ class Future(torch.futures.Future):  # type: ignore[type-arg]
     def value(self) -> Any:
         return super().value() if self._unpicklable is None else self._unpicklable
 
-    def then(self, callback: Callable[[Any], Any]) -> "Future":
+    def then(self, callback: Callable[[Any], Any]) -> Future:
         def compute() -> object:
             with contextlib.suppress(Exception):  # raised when the callback reads the value
                 self.wait()
@@ -266,7 +266,7 @@ class FailedTensor(torch.Tensor):
     error: Exception
     __torch_function__ = torch_compat.disabled_torch_function
 
-    def __new__(cls, error: Exception) -> "FailedTensor":
+    def __new__(cls, error: Exception) -> FailedTensor:
         failed: Any = torch_compat.wrapper_subclass(cls, (1,), device=torch.device("cpu"))
         failed.error = error
         return failed

@@ -7,13 +7,11 @@ here is one collective. An error that is not mpitrain's own is raised as the cla
 import errno
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from mpitrain import errors
 from mpitrain.utils.protocols import Group
 
-Sent = TypeVar("Sent")
-Local = TypeVar("Local")
 Kind = type[Exception]
 Failure = tuple[Kind, str]
 
@@ -29,17 +27,17 @@ class _Outcome(NamedTuple):
     cause: Exception | None = None
 
 
-def on_all(comm: Group, function: Callable[[], Sent], kind: Kind) -> list[Sent]:
+def on_all[Sent](comm: Group, function: Callable[[], Sent], kind: Kind) -> list[Sent]:
     """Run `function` on every rank; return all results, or raise the lowest rank's error."""
     return on_all_with_local(comm, lambda: (function(), None), kind)[0]
 
 
-def on_root(comm: Group, function: Callable[[], Sent], kind: Kind) -> Sent:
+def on_root[Sent](comm: Group, function: Callable[[], Sent], kind: Kind) -> Sent:
     """Run `function` on rank 0; return its result on every rank, or raise its error."""
     return on_root_with_local(comm, lambda: (function(), None), kind)[0]
 
 
-def on_all_with_local(
+def on_all_with_local[Sent, Local](
     comm: Group, function: Callable[[], tuple[Sent, Local]], kind: Kind
 ) -> tuple[list[Sent], Local]:
     """Do what `on_all` does, for a function whose second result stays on its rank."""
@@ -50,7 +48,7 @@ def on_all_with_local(
     return [sent for sent, _ in replies], outcome.local
 
 
-def on_root_with_local(
+def on_root_with_local[Sent, Local](
     comm: Group, function: Callable[[], tuple[Sent, Local]], kind: Kind
 ) -> tuple[Sent, Local | None]:
     """Do what `on_root` does, for a function whose second result is None on the other ranks."""

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from torch.nn import Module
 
@@ -65,8 +65,8 @@ from mpitrain.utils.refusals import refuse
 
 LOGGED_WAIT = 0.1  # seconds of waiting for an earlier save
 
-Schedulers: TypeAlias = HasStateDict | Sequence[HasStateDict] | Literal[False] | None
-Scaler: TypeAlias = HasStateDict | Literal[False] | None
+type Schedulers = HasStateDict | Sequence[HasStateDict] | Literal[False] | None
+type Scaler = HasStateDict | Literal[False] | None
 
 
 class Checkpoints:

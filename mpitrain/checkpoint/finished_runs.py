@@ -52,7 +52,7 @@ def is_restart(directory: Any) -> bool:
     try:
         filesystem.revalidate(path)
         old = json.loads(filesystem.read_file(path))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     if old.get("command") != command_line():
         return bool(old.get("requeued"))

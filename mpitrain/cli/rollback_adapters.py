@@ -57,7 +57,7 @@ def _trainer_start(folder: Path) -> int | None:
     """Return the number of the start that wrote a checkpoint, or None if it is incomplete."""
     try:
         state = json.loads((folder / TRAINER_STATE).read_bytes())
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return None
     return int((state.get("stateful_callbacks") or {}).get("mpitrain", {}).get("start", 0))
 

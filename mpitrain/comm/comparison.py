@@ -11,7 +11,6 @@ import operator
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import zip_longest
-from typing import TypeVar
 
 import torch
 
@@ -19,8 +18,6 @@ from mpitrain.errors import Disagreement
 from mpitrain.utils.digests import differing_ranks, exact_digest
 from mpitrain.utils.protocols import Group
 
-Name = TypeVar("Name", bound=Hashable)
-Value = TypeVar("Value")
 Fact = tuple[str, str]  # a subject and its value, such as ("the dtype of 'fc.weight'", "float32")
 
 
@@ -61,7 +58,7 @@ def check_equal_bits(names: Sequence[str], params: Sequence[torch.Tensor], comm:
     check_equal(facts, comm)
 
 
-def compare_by_name(
+def compare_by_name[Name: Hashable, Value](
     values: Mapping[Name, Value], comm: Group, same: Callable[[Value, Value], bool] = operator.eq
 ) -> tuple[dict[Name, int], set[Name]]:
     """Compare each rank's digests or sketches with those of rank 0, by `same(rank 0's, own)`.

@@ -43,7 +43,7 @@ class Server(NamedTuple):
     address: str  # the one at which other ranks reach the host, '' if that is unclear
 
 
-def store_of(comm: "Communicator") -> dist.Store:
+def store_of(comm: Communicator) -> dist.Store:
     """Return a store shared by all ranks, which must all call it. The last user removes a file."""
     if comm.size == 1:
         return dist.HashStore()
@@ -156,7 +156,7 @@ class LazyStore(dist.Store):
 
     timeout: timedelta  # of the base class; torch's type stubs lack it
 
-    def __init__(self, comm: "Communicator") -> None:
+    def __init__(self, comm: Communicator) -> None:
         super().__init__()
         self._rank = comm.rank
         self._server = _find_server(comm.rank, comm.all_gather_object)

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from itertools import pairwise
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -27,13 +27,12 @@ from mpitrain.executors.engine.control import Control
 from mpitrain.runtime.exit_hooks import thread_as_rank
 from mpitrain.utils.protocols import Bounds
 
-T = TypeVar("T")
 Combine = Callable[[list[Any]], None]  # computes a collective in place from all ranks' operands
 Label = str | None
 TIMEOUT = 60  # seconds
 
 
-def run(
+def run[T](
     size: int,
     program: Callable[[Comm], T],
     lazy: bool = False,
@@ -156,7 +155,7 @@ class Comm:
     def all_gather_v(self, x: Tensor) -> Tensor:
         return torch.cat([part.to(x.dtype) for part in self.all_gather_object(x)])
 
-    def all_gather_object(self, o: T) -> list[T]:
+    def all_gather_object[T](self, o: T) -> list[T]:
         def combine(pairs: list[tuple[T, list[T]]]) -> None:
             for _, result in pairs:
                 result.extend(copy.deepcopy([value for value, _ in pairs]))
@@ -165,7 +164,7 @@ class Comm:
         self._default.submit("object", (o, gathered), combine).wait()
         return gathered
 
-    def broadcast_object(self, o: T, root: int = 0) -> T:
+    def broadcast_object[T](self, o: T, root: int = 0) -> T:
         return self.all_gather_object(o)[root]
 
 

@@ -46,7 +46,7 @@ from mpitrain.config import check_choice
 from mpitrain.utils.protocols import Channel, Comm
 
 DENSE_UNIT = 64  # elements; it keeps dense shards aligned
-Phases = Generator[CommPhase, Any, None]
+Phases = Generator[CommPhase, Any]
 _cross_comms: WeakKeyDictionary[Comm, Comm | None] = WeakKeyDictionary()
 
 
@@ -85,7 +85,7 @@ class Hierarchy:
     divided: bool = False
 
     @cached_property
-    def direct(self) -> "Hierarchy":
+    def direct(self) -> Hierarchy:
         """The same on the channels for `run_whole`."""
         return replace(
             self,

@@ -26,12 +26,12 @@ class Int8Blocks(NamedTuple):
     scales: Tensor  # (blocks,) float32; the last block may be short
 
     @classmethod
-    def zeros(cls, count: int, device: torch.device) -> "Int8Blocks":
+    def zeros(cls, count: int, device: torch.device) -> Int8Blocks:
         codes = torch.zeros(count, dtype=torch.int8, device=device)
         return cls(codes, codes.new_zeros(-(-count // BLOCK), dtype=torch.float32))
 
     @classmethod
-    def of(cls, values: Tensor) -> "Int8Blocks":
+    def of(cls, values: Tensor) -> Int8Blocks:
         """Round flat `values` of at most 32 bits."""
         blocks = cls.zeros(len(values), values.device)
         blocks.store(values)
@@ -48,7 +48,7 @@ class Int8Blocks(NamedTuple):
             values[where] = chunk.decode()
         return values
 
-    def chunks(self) -> Iterator[tuple[slice, "Int8Blocks"]]:
+    def chunks(self) -> Iterator[tuple[slice, Int8Blocks]]:
         """Yield views of bounded length, and which values they hold."""
         length = CPU_CHUNK if self.codes.is_cpu else DEVICE_CHUNK
         for start in range(0, len(self.codes), length):

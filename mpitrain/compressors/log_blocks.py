@@ -49,7 +49,7 @@ class LogLevels(NamedTuple):
     step: Tensor  # int16
 
     @classmethod
-    def choose(cls, blocks: Tensor, bits: int) -> "LogLevels | None":
+    def choose(cls, blocks: Tensor, bits: int) -> LogLevels | None:
         """Return the levels for float32 `blocks` of shape (blocks, 256); None if none uses them."""
         magnitudes = blocks.view(torch.int32) & 0x7FFFFFFF
         top = ((magnitudes.amax(1, keepdim=True) - 1) >> 16) + 1
@@ -69,7 +69,7 @@ class LogLevels(NamedTuple):
         return cls(bits, is_used, top.to(torch.int16), step.to(torch.int16))
 
     @classmethod
-    def from_scales(cls, scales: Tensor, bits: int) -> "LogLevels | None":
+    def from_scales(cls, scales: Tensor, bits: int) -> LogLevels | None:
         """Return the levels of float32 `scales` of shape (..., 1); None if no block uses them."""
         is_used = scales < 0
         if _is_known_false(is_used):

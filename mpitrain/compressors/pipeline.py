@@ -58,7 +58,7 @@ class _NoWork:
 
 
 IDLE = CommPhase(lambda what: _NoWork())  # a phase in which this rank has no part
-Steps = Generator[Request | CommPhase, Any, None]
+Steps = Generator[Request | CommPhase, Any]
 
 
 def phase_of(request: Request, channel: Channel, size: int) -> CommPhase:
@@ -108,7 +108,7 @@ class ExchangeWork:
 
     crossing = None  # no host-staged transfer remains: `wait` completes each one
 
-    def __init__(self, pipeline: "Pipeline", steps: Steps, what: str, metered: bool):
+    def __init__(self, pipeline: Pipeline, steps: Steps, what: str, metered: bool):
         self.what = what
         self.metered = metered  # false for a timing probe, whose bytes are `Traffic.other`
         self.phase = -1  # index of the last collective launched

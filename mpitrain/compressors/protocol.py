@@ -59,7 +59,7 @@ class Request(NamedTuple):
     peer: int = 0
 
 
-ExchangeSteps = Generator[Request, Tensor, None]
+ExchangeSteps = Generator[Request, Tensor]
 Segments = Sequence[Segment]
 Gaps = tuple[tuple[int, int], ...]  # (begin, end) of the padding around segments, ascending
 Residual = Tensor | None  # receives the compression error; None without error feedback

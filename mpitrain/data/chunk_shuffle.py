@@ -95,7 +95,7 @@ def _parse(chunks: Any, length: int) -> list[tuple[int, int]]:
     try:
         pairs = [(length, chunks)] if isinstance(chunks, int | numpy.integer) else chunks
         files = [(operator.index(size), operator.index(chunk)) for size, chunk in pairs]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         files = []
     if isinstance(chunks, bool) or not files or any(size < 0 or chunk < 1 for size, chunk in files):
         raise UsageError(

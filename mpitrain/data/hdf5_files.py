@@ -273,7 +273,7 @@ def _find(file: h5py.File, key: str, scalar_ok: bool = False) -> h5py.Dataset:
     """Return the dataset `key`, if its first axis can be read as samples."""
     try:
         found = h5py.Dataset(h5py.h5d.open(file.id, key.encode()), readonly=True)
-    except (KeyError, OSError, RuntimeError, ValueError):
+    except KeyError, OSError, RuntimeError, ValueError:
         raise _key_refusal(file, key) from None
     if not (found.shape or scalar_ok and found.size):
         raise _refusal(file, f"{key!r} is a scalar or null; a scalar needs sample_per_file=True")
@@ -450,7 +450,7 @@ def _describe(group: h5py.Group, name: str) -> str:
         if isinstance(found, h5py.Dataset):
             return f"{_stored_type_name(found)} {found.shape}"
         return f"a {type(found).__name__.lower()}"
-    except (KeyError, OSError, RuntimeError, TypeError):
+    except KeyError, OSError, RuntimeError, TypeError:
         link = group.get(name, getlink=True)
     if isinstance(link, h5py.ExternalLink):
         target = os.path.join(os.path.dirname(group.file.filename), link.filename)

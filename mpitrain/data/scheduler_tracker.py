@@ -25,7 +25,7 @@ EXPLICIT = (
 )
 
 
-class Then(str, enum.Enum):
+class Then(enum.StrEnum):
     """What a resume does first. The values are stored in the Sampler's state, under "then"."""
 
     NOTHING = ""

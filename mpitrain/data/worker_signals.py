@@ -1,17 +1,14 @@
 """`protect_workers`, for the loaders that `runtime.worker_signals` does not see by itself."""
 
 from multiprocessing.process import BaseProcess
-from typing import TypeVar
 
 from torch.utils.data import DataLoader
 
 from mpitrain.errors import UsageError
 from mpitrain.runtime import worker_signals
 
-Loader = TypeVar("Loader")
 
-
-def protect_workers(loader: Loader) -> Loader:
+def protect_workers[Loader](loader: Loader) -> Loader:
     """Let the workers of a custom `multiprocessing_context` survive a stop signal. Local.
 
     Loaders that use fork, spawn or forkserver need no call: once the program has imported

@@ -62,7 +62,7 @@ class Handle:
 class Negotiator:
     """The queue of requests of one process set."""
 
-    def __init__(self, group: "RankSetGroup") -> None:
+    def __init__(self, group: RankSetGroup) -> None:
         self.group = group
         self._pending: dict[str, Handle] = {}
         self._streams = SharedStreams()  # a wait also runs the requests of other streams
@@ -171,7 +171,7 @@ def _zeros(shape: tuple[int, ...], request: OpRequest) -> torch.Tensor:
 
 # The operations of TABLE. They may overwrite their inputs.
 def allreduce(
-    group: "RankSetGroup", tensors: Tensors, op: str, prescale: float, postscale: float
+    group: RankSetGroup, tensors: Tensors, op: str, prescale: float, postscale: float
 ) -> Tensors:
     scale(tensors, prescale)
     if op == "Adasum":
@@ -190,7 +190,7 @@ def scale(tensors: Tensors, factor: float) -> None:
         x.copy_(x * factor)
 
 
-def _gather_list(group: "RankSetGroup", x: torch.Tensor) -> Tensors:
+def _gather_list(group: RankSetGroup, x: torch.Tensor) -> Tensors:
     gathered = [torch.empty_like(x) for _ in range(group.size())]
     group.allgather([gathered], [x]).wait()
     return gathered
@@ -214,7 +214,7 @@ def _adasum_pair(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
     return (weights[0] * wide[0] + weights[1] * wide[1]).to(a.dtype).view_as(a)
 
 
-def allgather(group: "RankSetGroup", tensors: Tensors) -> Tensors:
+def allgather(group: RankSetGroup, tensors: Tensors) -> Tensors:
     """Concatenate each tensor along dimension 0, whose size may differ between ranks."""
     rows = [x.tolist() for x in _gather_list(group, torch.tensor([len(x) for x in tensors]))]
     outputs = []
@@ -226,13 +226,13 @@ def allgather(group: "RankSetGroup", tensors: Tensors) -> Tensors:
     return outputs
 
 
-def broadcast(group: "RankSetGroup", tensors: Tensors, root: int) -> Tensors:
+def broadcast(group: RankSetGroup, tensors: Tensors, root: int) -> Tensors:
     for work in [group.broadcast([x], root) for x in tensors]:
         work.wait()
     return tensors
 
 
-def alltoall(group: "RankSetGroup", tensors: Tensors) -> tuple[torch.Tensor, torch.Tensor]:
+def alltoall(group: RankSetGroup, tensors: Tensors) -> tuple[torch.Tensor, torch.Tensor]:
     """Take [rows, send counts]; return the received rows and counts."""
     x, splits = tensors
     received = torch.stack(_gather_list(group, splits))[:, group.rank()].contiguous()
@@ -242,7 +242,7 @@ def alltoall(group: "RankSetGroup", tensors: Tensors) -> tuple[torch.Tensor, tor
 
 
 def reducescatter(
-    group: "RankSetGroup", tensors: Tensors, op: str, prescale: float, postscale: float
+    group: RankSetGroup, tensors: Tensors, op: str, prescale: float, postscale: float
 ) -> Tensors:
     """Return this rank's rows of each reduced tensor; the first ranks get any extra rows."""
     scale(tensors, prescale)
@@ -256,7 +256,7 @@ def reducescatter(
     return results
 
 
-def barrier(group: "RankSetGroup", tensors: Tensors) -> None:
+def barrier(group: RankSetGroup, tensors: Tensors) -> None:
     """Do nothing: the negotiation has synchronized the ranks."""
 
 

@@ -719,7 +719,7 @@ class MPITrainStrategy(DDPStrategy):
 
     def _gather_generators(self) -> list[Any] | None:
         """Return the states of all ranks' random generators, on rank 0. Collective."""
-        generators = [None] * self.world_size if self.is_global_zero else None
+        generators: list[Any] | None = [None] * self.world_size if self.is_global_zero else None
         if dist.is_initialized():
             dist.gather_object(self._capture_generators(), generators, dst=0)
         return generators

@@ -30,7 +30,7 @@ REMEDY = (
 )
 _lock = threading.Lock()  # ranks may be threads
 _wrappers: weakref.WeakSet[DDP] = weakref.WeakSet()
-_detectors: "weakref.WeakSet[DoubleReduction]" = weakref.WeakSet()
+_detectors: weakref.WeakSet[DoubleReduction] = weakref.WeakSet()
 
 
 @functools.cache

@@ -65,7 +65,7 @@ class ModelTensors:
         optimizer = SimpleNamespace(param_groups=groups) if first_group else self.optimizer
         check_equal(replicas.facts(self.model, optimizer, self.names, options), comm)
 
-    def new_tensors(self, old: "ModelTensors | None" = None) -> dict[str, torch.Tensor]:
+    def new_tensors(self, old: ModelTensors | None = None) -> dict[str, torch.Tensor]:
         """Return the initialized tensors that were lazy in `old`, or not in its optimizer."""
         initialized = {name: x for name, x in self.tensors.items() if name not in self.lazy}
         if old is None:

@@ -12,10 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple, NoReturn, TypedDict
+from typing import Any, NamedTuple, NoReturn, TypedDict, Unpack
 
 import torch
-from typing_extensions import Unpack
 
 from mpitrain import trace
 from mpitrain.comm import comparison, replicas

@@ -28,7 +28,7 @@ MESSAGE = refusals.describe(
 )
 _lock = threading.Lock()  # ranks may be threads
 _layers: weakref.WeakSet[nn.SyncBatchNorm] = weakref.WeakSet()
-_checks: "weakref.WeakSet[SyncBatchNormCheck]" = weakref.WeakSet()
+_checks: weakref.WeakSet[SyncBatchNormCheck] = weakref.WeakSet()
 
 
 @functools.cache

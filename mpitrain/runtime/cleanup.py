@@ -106,7 +106,7 @@ def snapshot_roots(run_dir: str | Path, job_id: str) -> set[str]:
     try:
         entry = _read_own(Path(run_dir, SNAPSHOT_ROOTS))
         return set(map(str, entry["roots"])) if entry["job"] == job_id else set()
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return set()
 
 

@@ -16,11 +16,10 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from mpitrain.utils import processes
 
-T = TypeVar("T")
 Mask = frozenset[int]
 POLICIES = ("true", "close", "spread", "primary", "master")  # of OMP_PROC_BIND
 ABSTRACT_PLACES = r"(threads|cores|ll_caches|numa_domains|sockets)\s*(\(\s*\d+\s*\))?"
@@ -61,7 +60,7 @@ def find_share(masks: Sequence[Mask], local_rank: int) -> Mask:
     return frozenset(_part(list(chain.from_iterable(cores)), index, count))
 
 
-def _part(items: Sequence[T], index: int, count: int) -> Sequence[T]:
+def _part[T](items: Sequence[T], index: int, count: int) -> Sequence[T]:
     """Return one of `count` consecutive parts. With too few items, neighbours get the same one."""
     start, end = index * len(items) // count, (index + 1) * len(items) // count
     return items[start : max(end, start + 1)]

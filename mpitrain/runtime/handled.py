@@ -12,14 +12,13 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from mpitrain import config, errors
 from mpitrain.runtime import launch, records
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils.log import write_line
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 CONSEQUENCES = (errors.Disagreement, errors.Timeout, errors.PeerFailed, errors.Broken)
 MAX_CALLS = 8  # for one exception: after more, the program evidently trains on in its handler
 
@@ -34,7 +33,7 @@ def chain(error: BaseException | None) -> Iterator[BaseException]:
             pending += [error.__context__, error.__cause__]
 
 
-def noting(function: Function) -> Function:
+def noting[Function: Callable[..., Any]](function: Function) -> Function:
     """Decorate a collective call that programs make in `except` and `finally` blocks."""
 
     @functools.wraps(function)

@@ -106,7 +106,7 @@ def _protect(process: Any) -> bool:
         return True
     try:
         call = inspect.signature(process._target).bind(*process._args)
-    except (AttributeError, TypeError, ValueError):  # it has started, or runs something else
+    except AttributeError, TypeError, ValueError:  # it has started, or runs something else
         return False
     if not call.arguments.keys() >= LOOP_PARAMETERS:
         return False

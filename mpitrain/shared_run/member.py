@@ -497,7 +497,7 @@ class Member:
         """Ignore a failure if another job has done the work, and then pruned this job's files."""
         try:
             yield
-        except (OSError, SaveFailed):
+        except OSError, SaveFailed:
             if not self._wait(is_done, patience(0)):
                 raise
 

@@ -89,7 +89,7 @@ class Gossip:
             return
         try:
             links = [(int(a), int(b)) for a, b in self.graph]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             advice = f"give one of {', '.join(topology.TABLE)}, or a list of (sender, receiver)"
             raise checks.option_error(self, "graph", advice) from None
         if len(set(links)) < len(links) or any(a == b or min(a, b) < 0 for a, b in links):

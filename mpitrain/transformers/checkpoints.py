@@ -94,7 +94,7 @@ def find_all(output_dir: Path, quiet: bool = False) -> list[Saved]:
     for folder in list_folders(output_dir):
         try:
             found.append(read(folder))
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             if not quiet:
                 _log_skipped(folder, find_defect(folder))
     return sorted(found, reverse=True)
@@ -247,7 +247,7 @@ def find_defect(checkpoint: Path) -> str:
     """Return why a checkpoint is incomplete, or ''. I/O errors are raised: they are not damage."""
     try:
         json.loads((checkpoint / TRAINER_STATE).read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return f"it has no {TRAINER_STATE}"
     except ValueError:
         return f"its {TRAINER_STATE} is truncated"

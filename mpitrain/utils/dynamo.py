@@ -9,7 +9,7 @@ is `torch_compat.never_compile`. A function that calls the user's optimizer or c
 import threading
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from mpitrain.errors import UsageError
 from mpitrain.utils.torch_compat import (
@@ -19,9 +19,6 @@ from mpitrain.utils.torch_compat import (
     set_eval_frame,
 )
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 class _Paused(threading.local):
     callback: Any = None  # dynamo's, as the caller of the paused function has set it
@@ -30,7 +27,7 @@ class _Paused(threading.local):
 _paused = _Paused()
 
 
-def pauses_compiler(function: Callable[P, R]) -> Callable[P, R]:
+def pauses_compiler[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate `function` so that nothing in it is compiled, except through `as_called`."""
 
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -53,7 +50,7 @@ def _call_paused(callback: Any, function: Any, args: Any, kwargs: Any) -> Any:
         _paused.callback = previous
 
 
-def as_called(function: Callable[..., R]) -> Callable[..., R]:
+def as_called[R](function: Callable[..., R]) -> Callable[..., R]:
     """Return the user's `function`, compiled if the paused function was called in compiled code."""
     if _paused.callback is None:
         return function
@@ -71,7 +68,7 @@ def _call_compiled(callback: Any, function: Any, /, *args: Any, **kwargs: Any) -
         _paused.callback = previous
 
 
-def uncompiled(closure: Callable[..., R]) -> Callable[..., R]:
+def uncompiled[R](closure: Callable[..., R]) -> Callable[..., R]:
     """Return a closure of mpitrain's own, for the user's optimizer, which may be compiled."""
     return partial(_call_uncompiled, closure)
 

@@ -38,5 +38,5 @@ class StoredTensor:
     def whole(self) -> Tensor:
         return self.read(0, self.shape.numel()).view(self.shape)
 
-    def __deepcopy__(self, memo: Any) -> "StoredTensor":
+    def __deepcopy__(self, memo: Any) -> StoredTensor:
         return self

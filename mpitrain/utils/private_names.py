@@ -120,6 +120,6 @@ def lookup(feature: str, path: str, fallback: Any = None) -> Any:
 def _exists(owner: str, name: str) -> bool:
     try:
         found = pkgutil.resolve_name(owner.removesuffix("()"))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return owner.endswith("()") or any(hasattr(found, each) for each in name.split("|"))

@@ -51,8 +51,8 @@ storage_from_pointer = lookup("sharing GPU memory", "torch._C._construct_storage
 extract_tensors = lookup("futures of any GPU object", "torch._jit_internal._extract_tensors")
 use_count = lookup("sharing buffers", "torch.Tensor._use_count")
 
-# The type that autograd gives a parameter's gradient; None for any. torch 2.8 has no choice.
-grad_dtype_of = attrgetter("grad_dtype" if hasattr(torch.Tensor, "grad_dtype") else "dtype")
+# The type that autograd gives a parameter's gradient; None for any.
+grad_dtype_of = attrgetter("grad_dtype")
 
 
 def gradient_dtype(param: torch.Tensor) -> torch.dtype:
@@ -344,8 +344,7 @@ def gloo_group(like: Any, connect_seconds: float) -> Any:
     dist = torch.distributed
     store = dist.PrefixStore("mpitrain gloo", store_of(like))
     timeout = like._get_backend(torch.device("cuda")).options._timeout
-    # In torch 2.8, collectives keep the timeout of the constructor.
-    connect = timeout if torch.__version__ < "2.9" else timedelta(seconds=connect_seconds)
+    connect = timedelta(seconds=connect_seconds)
     gloo = dist.ProcessGroupGloo(store, like.rank(), like.size(), connect)
     gloo._set_default_timeout(timeout)
     return _group_of(gloo, store, "cpu", "GLOO")
@@ -372,6 +371,7 @@ def subgroup(parent: Any, ranks: list[int], name: Any) -> Any:
         group, _ = c10d._new_process_group_helper(*place, timeout=timeout)
     finally:
         world.bound_device_id = device
+    assert isinstance(group, torch.distributed.ProcessGroup)  # this rank is a member
     c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(ranks)}
     if parent.size() < world.size():
         # torch derives some names from its number of groups, which must stay equal on all ranks.

@@ -22,7 +22,7 @@ def check_encoding(encoding: str) -> None:
     """Raise UsageError unless `encoding` is '' or that of a text."""
     try:
         b"a".decode(encoding or "utf-8", "replace")
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise UsageError(
             f"--encoding={encoding!r}: no such encoding; that of older files from "
             "Western Europe is cp1252"
@@ -93,7 +93,7 @@ def _is_json_lines(text: str) -> bool:
         return False
     try:
         return "text" in json.loads(start[1]) or bool(json.loads(start[2] or "{}"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

@@ -1,9 +1,8 @@
 """Reads the optional members of compressors and synchronizers, which say what they can do."""
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 _MISSING: Any = object()
 
 
@@ -14,7 +13,7 @@ class Traits:
         self.method = method
 
 
-class Trait(Generic[T]):
+class Trait[T]:
     """An attribute that a method may define.
 
     If it does not, the value is derive(traits), or without that function `default`.

@@ -34,8 +34,7 @@ from mpitrain.optim.hooks import fsdp_hook, fsdp_internals
 pytestmark = [pytest.mark.mpi, pytest.mark.long, pytest.mark.fsdp, pytest.mark.four_ranks]
 STEPS, LR, MAX_NORM = 4, 0.05, 0.3
 OUTER = {"lr": 0.7, "momentum": 0.9}
-GLOO = pytest.param("gloo", marks=pytest.mark.gloo_mesh)
-BOTH_BACKENDS = pytest.mark.parametrize("mesh", ["mpitrain", GLOO], indirect=True)
+BOTH_BACKENDS = pytest.mark.parametrize("mesh", ["mpitrain", "gloo"], indirect=True)
 GOLDEN = Path(__file__).parents[1] / "pure" / "released" / "fsdp" / "step-00000002.h5"
 
 

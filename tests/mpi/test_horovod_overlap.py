@@ -285,7 +285,6 @@ def test_a_hook_after_the_wrap_changes_the_gradient_that_is_reduced(comm):
     torch.testing.assert_close(list(model.parameters()), list(oracle.parameters()))
 
 
-@pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="an older torch")
 def test_a_rank_without_a_gradient_adds_zeros_of_the_grad_dtype(comm):
     param = torch.zeros(3, dtype=torch.bfloat16, requires_grad=True)
     param.grad_dtype = torch.float32

@@ -282,7 +282,6 @@ def test_the_moments_inside_a_container_are_averaged_for_a_save(comm):
 @pytest.mark.fsdp
 @pytest.mark.four_ranks
 @pytest.mark.mpi(min_size=3)
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="torch 2.8 has no Muon")
 def test_muon_takes_local_steps_only_on_a_1d_mesh(comm, shared_path, caplog):
     class Unknown(SGD):
         def step(self):

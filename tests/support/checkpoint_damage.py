@@ -64,7 +64,7 @@ def flips(whole, bits, lister):
                     harmless += 1
                 else:
                     missed.append((path, at, bit))
-            except (errors.Damaged, errors.Mismatch):
+            except errors.Damaged, errors.Mismatch:
                 detected += 1
             os.pwrite(file.fileno(), byte, at)
     assert content(whole, lister) == expected

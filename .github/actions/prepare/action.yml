@@ -2,9 +2,6 @@ name: Prepare the runner
 description: Python, pip's cache, and what the tests need of the system
 
 inputs:
-  python:
-    description: The version of Python
-    required: true
   cuda:
     description: Whether the job installs torch for CUDA
     default: "false"
@@ -17,7 +14,7 @@ runs:
   steps:
     - uses: actions/setup-python@v6
       with:
-        python-version: ${{ inputs.python }}
+        python-version-file: .python-version
         cache: ${{ inputs.cache }}
         # Only the first job with a key saves it, so the wheels for CUDA need a key of their own.
         cache-dependency-path: |

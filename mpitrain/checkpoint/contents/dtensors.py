@@ -31,12 +31,12 @@ class Box(NamedTuple):
     def numel(self) -> int:
         return math.prod(self.extent)
 
-    def intersection(self, other: "Box") -> "Box":
+    def intersection(self, other: Box) -> Box:
         start = tuple(map(max, self.start, other.start))
         ends = (min(a + m, b + n) for a, m, b, n in zip(*self, *other, strict=True))
         return Box(start, tuple(max(0, end - at) for at, end in zip(start, ends, strict=True)))
 
-    def slices(self, outer: "Box") -> tuple[slice, ...]:
+    def slices(self, outer: Box) -> tuple[slice, ...]:
         """Return the index of this box in a tensor that holds `outer`."""
         dims = zip(self.start, self.extent, outer.start, strict=True)
         return tuple(slice(at - origin, at - origin + n) for at, n, origin in dims)

@@ -179,7 +179,7 @@ def _numbered(label: str, items: Sequence[Any]) -> Values:
     return {f"{label}[{number}]" if number else label: item for number, item in enumerate(items)}
 
 
-def _set_rates(scheduler: "_Settings", notes: Notes, is_edited: bool, is_alone: bool) -> None:
+def _set_rates(scheduler: _Settings, notes: Notes, is_edited: bool, is_alone: bool) -> None:
     """Set the rates that the program's schedule has at the saved position.
 
     is_alone: Whether no other scheduler drives its optimizer.

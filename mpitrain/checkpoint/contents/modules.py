@@ -324,7 +324,7 @@ def _fingerprint(value: Any) -> Fingerprint:
     try:
         local = dtensors.local_tensor(value) if dtensors.is_dtensor(value) else value
         return Fingerprint(getattr(value, "shape", None), digest_of(without_callables(local)))
-    except (ValueError, RuntimeError):  # lazy, on the meta device, or nothing that could be saved
+    except ValueError, RuntimeError:  # lazy, on the meta device, or nothing that could be saved
         return Fingerprint(shape=None, checksum=None)
 
 

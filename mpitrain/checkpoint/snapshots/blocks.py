@@ -86,7 +86,7 @@ class BlockFile:
         self._sums: list[tuple[int, list[int]]] = []  # first block, checksums; not yet written
         self._descriptor = -1
 
-    def __enter__(self) -> "BlockFile":
+    def __enter__(self) -> BlockFile:
         if self.offsets is not None:
             with self._recording():
                 self._descriptor = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW)

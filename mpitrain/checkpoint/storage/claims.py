@@ -29,7 +29,7 @@ from mpitrain.runtime import launch
 from mpitrain.utils import filesystem
 
 _NONCE = os.urandom(8).hex()  # containers may have the same host name and process id
-_recent: deque["Claims"] = deque(maxlen=32)  # keeps the lock after `Checkpoints(...).save(...)`
+_recent: deque[Claims] = deque(maxlen=32)  # keeps the lock after `Checkpoints(...).save(...)`
 
 
 class Standing(NamedTuple):
@@ -43,7 +43,7 @@ class Standing(NamedTuple):
     disowned: int  # an offset in the history, before which no save is this run's
 
     @classmethod
-    def of(cls, plain: list[Any]) -> "Standing":
+    def of(cls, plain: list[Any]) -> Standing:
         """Return the Standing that was sent as JSON."""
         me, begun, earlier_starts, load, *rest = plain
         return cls(Author(*me), begun, earlier_starts, load and runs.Load(*load), *rest)

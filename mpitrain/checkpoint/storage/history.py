@@ -35,10 +35,10 @@ class Author(NamedTuple):
     restarts: dict[str, int]  # see `launch.restart_counts`
     named_step: int | None  # that it has asked `load` for
 
-    def is_restart_of(self, earlier: "Author") -> bool:
+    def is_restart_of(self, earlier: Author) -> bool:
         return any(self.restarts.get(job, 0) > count for job, count in earlier.restarts.items())
 
-    def is_of_job(self, other: "Author") -> bool:
+    def is_of_job(self, other: Author) -> bool:
         """Return whether `other` is of this launch, or of any start of a job that has restarted."""
         restarted = (job for job, count in self.restarts.items() if count)
         return self.job == other.job or any(job in other.restarts for job in restarted)

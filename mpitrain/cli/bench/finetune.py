@@ -154,7 +154,7 @@ def main(argv: list[str]) -> int:
     return 0
 
 
-def _time_trainer(options: Namespace, comm: "Comm", measured: dict[str, str]) -> None:
+def _time_trainer(options: Namespace, comm: Comm, measured: dict[str, str]) -> None:
     from mpitrain.cli.bench import finetune_trainer
 
     if any((contender == "none") != (comm.size == 1) for contender in options.contenders):
@@ -172,7 +172,7 @@ def _time_trainer(options: Namespace, comm: "Comm", measured: dict[str, str]) ->
                     print(json.dumps(report), file=file)
 
 
-def _time_loop(options: Namespace, comm: "Comm", measured: dict[str, str]) -> None:
+def _time_loop(options: Namespace, comm: Comm, measured: dict[str, str]) -> None:
     import torch.distributed as dist
 
     from mpitrain.cli.bench.finetune_loop import FineTune
@@ -195,7 +195,7 @@ def _time_loop(options: Namespace, comm: "Comm", measured: dict[str, str]) -> No
                 Path(options.json).write_text(json.dumps({**report, "rows": rows}) + "\n")
 
 
-def format_row(result: "LoopResult") -> str:
+def format_row(result: LoopResult) -> str:
     """Return the line of the report for one contender."""
     last = result.evaluations[-1]
     return COLUMNS.format(
@@ -210,7 +210,7 @@ def format_row(result: "LoopResult") -> str:
     )
 
 
-def format_trainer_row(result: "TrainerResult") -> str:
+def format_trainer_row(result: TrainerResult) -> str:
     """Return the line of the report for one run of Trainer."""
     return TRAINER_COLUMNS.format(
         f"{result.seconds:.1f}",

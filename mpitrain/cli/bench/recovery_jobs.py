@@ -81,7 +81,7 @@ class Job:
         self._attempts = 0
         self._ranks: dict[int, TextIO] = {}
 
-    def __enter__(self) -> "Job":
+    def __enter__(self) -> Job:
         options = self._options
         self._storage.mkdir(mode=0o700)
         with contextlib.ExitStack() as stack:

@@ -65,7 +65,7 @@ def arguments(part: str) -> tuple[list[Any], dict[str, Any]]:
         call: Any = ast.parse(f"f({text or ')'}", mode="eval").body
         args = [ast.literal_eval(value) for value in call.args]
         return args, {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
-    except (SyntaxError, ValueError, AttributeError):
+    except SyntaxError, ValueError, AttributeError:
         raise UsageError(
             f"method {part!r}: write options like local_sgd(every=16) or gossip('ring')"
         ) from None

@@ -7,8 +7,6 @@ from statistics import quantiles
 
 def quartiles(values):
     """Return (lower, upper): half of `values` lie between."""
-    if len(values) == 1:  # which `quantiles` refuses before Python 3.13
-        return values[0], values[0]
     lower, _, upper = quantiles(values, method="inclusive")
     return lower, upper
 

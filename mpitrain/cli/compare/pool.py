@@ -74,7 +74,7 @@ class TrainingPool:
         self._started = self._last_shown = time.monotonic()
         self._terminal, self._line_open = sys.stderr.isatty(), False
 
-    def __enter__(self) -> "TrainingPool":
+    def __enter__(self) -> TrainingPool:
         configure_process()
         return self
 

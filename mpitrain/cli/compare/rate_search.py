@@ -6,9 +6,8 @@ the best is the highest or the lowest so far, it tries the next rate on that sid
 
 from collections.abc import Callable, Mapping, Sequence
 from math import inf, isfinite
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-Key = TypeVar("Key")
 FACTOR = 3  # between neighboring rates
 FIRST_POWERS = (0, 1, 2)
 MAX_RATES = 6
@@ -19,7 +18,7 @@ class Rate(NamedTuple):
     at_edge: bool = False  # the highest or lowest that was tried, so a better one may exist
 
 
-def best_rates(
+def best_rates[Key](
     usual: Mapping[Key, float], train: Callable[[list[tuple[Key, float]]], Sequence[float]]
 ) -> dict[Key, Rate]:
     """Return the best rate for each key. `train` returns the loss of each (key, rate) it gets."""

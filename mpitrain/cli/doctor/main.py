@@ -144,8 +144,8 @@ def _versions(told, wanted):
 
 def check_python(facts):
     found = ".".join(map(str, facts.python))
-    return ("PASS", found, "") if facts.python >= (3, 10) else (
-        "FAIL", found, "use Python 3.10 or newer")
+    return ("PASS", found, "") if facts.python >= (3, 14) else (
+        "FAIL", found, "use Python 3.14 or newer")
 
 
 def check_mpi(facts):
@@ -204,7 +204,7 @@ def check_native(facts):
     if not facts.native:
         without = "" if facts.again else (
             " without its extension module, so short calls take 4 us more: that is compiled where "
-            "there is Python 3.11 or later with its headers (python3-dev)")
+            "Python has its headers (python3-dev)")
         return "PASS", f"the native library is loaded{without}; CPU kernels: {facts.variant}", ""
     if facts.mpi_error:
         return "WARN", f"not known: {facts.native}", "see the check 'mpi library'"
@@ -215,9 +215,9 @@ def check_native(facts):
 
 def check_torch(facts):
     if facts.torch_error:
-        return "FAIL", f"torch: {facts.torch_error}", "pip install torch (2.8 or newer)"
-    if tuple(int(part) for part in facts.torch.split("+")[0].split(".")[:2]) < (2, 8):
-        return "FAIL", f"torch {facts.torch}", "install torch 2.8 or newer"
+        return "FAIL", f"torch: {facts.torch_error}", "pip install torch (2.10 or newer)"
+    if tuple(int(part) for part in facts.torch.split("+")[0].split(".")[:2]) < (2, 10):
+        return "FAIL", f"torch {facts.torch}", "install torch 2.10 or newer"
     return "PASS", f"torch {facts.torch}", ""
 
 

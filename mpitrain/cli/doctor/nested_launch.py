@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from mpitrain import config
 from mpitrain.cli.doctor import pointers, transport_trial
@@ -18,7 +18,6 @@ from mpitrain.errors import Timeout, UsageError
 from mpitrain.runtime import exit_hooks, launch
 from mpitrain.utils import run_clock
 
-T = TypeVar("T")
 GRACE_SECONDS = 2 * job.GONE_SECONDS  # for the launcher to end a trial
 MAX_PLACEMENTS = 5  # that `placements` yields
 # Prefixes of the variables that tie a process to the enclosing job, besides those that
@@ -68,7 +67,7 @@ def find_launcher(ranks: list[Facts], env: dict[str, str], seconds: int) -> Tria
     return f"a nested launch {cause}"
 
 
-def on_rank_zero(
+def on_rank_zero[T](
     ranks: list[Facts], run: Callable[[dict[str, str]], list[T]], launches: int, seconds: int
 ) -> list[T]:
     """Return rank 0's `run(environment)`, which takes at most so many launches. Collective."""

@@ -98,7 +98,7 @@ def run(
     return Result(steps.codes, steps.started, steps.message, steps.have_succeeded())
 
 
-def _choose_retries(steps: "_Steps", pending: list[str], rounds: int) -> list[str]:
+def _choose_retries(steps: _Steps, pending: list[str], rounds: int) -> list[str]:
     """Return those of the `pending` nodes for which another round is due.
 
     The second round begins for the silent nodes after RETRY_SECONDS without news. Otherwise a round

@@ -68,7 +68,7 @@ class Cluster(NamedTuple):
         """The ranks of the smallest node, among which hierarchical compression divides a bucket."""
         return self.size % self.per_node or self.per_node
 
-    def between_nodes(self) -> "Cluster":
+    def between_nodes(self) -> Cluster:
         """Return one rank of each node, with its share of the node's link and cores."""
         machine = replace(self.machine, inter=self.machine.between(self.shards), adapters=1)
         count = -(-self.size // self.per_node)

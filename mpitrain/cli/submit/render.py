@@ -10,7 +10,7 @@ from mpitrain.cli.submit.plan import Quoted, literal
 from mpitrain.errors import UsageError
 from mpitrain.utils import textfile
 
-REMEDY = "pip install jinja2 tomli"
+REMEDY = "pip install jinja2"
 MARK = "\0"  # stands for the '#?' of a template while it is rendered: no value can contain it
 
 

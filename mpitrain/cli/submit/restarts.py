@@ -17,7 +17,7 @@ MEASURING = ("preflight", "bench", "scaling")  # these ignore the keys of the co
 NEEDS_RESTARTS = "it has no effect without restarts; give --max-restarts too"
 
 
-def with_flags(run: "Run", kind: str, flags: Mapping[str, Any]) -> "Run":
+def with_flags(run: Run, kind: str, flags: Mapping[str, Any]) -> Run:
     """Return `run` with the flags that were given in place of its keys. Raises UsageError."""
     given = {key: flags[key] for key in KEYS if flags[key] is not None}
     for key, value in given.items():
@@ -31,7 +31,7 @@ def with_flags(run: "Run", kind: str, flags: Mapping[str, Any]) -> "Run":
     return run
 
 
-def values(run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> dict[str, Any]:
+def values(run: Run, site: Site, site_name: str, nodes: int, kind: str) -> dict[str, Any]:
     """Return what the templates need to know of restarts. Raises UsageError."""
     found = {key: 0 if kind in MEASURING else getattr(run, key) for key in KEYS}
     if found["min_nodes"] == nodes:
@@ -45,7 +45,7 @@ def values(run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> d
     return {**found, "replaces_nodes": replaces_nodes}
 
 
-def _find_problem(key: str, run: "Run", site: "Site", site_name: str, nodes: int, kind: str) -> str:
+def _find_problem(key: str, run: Run, site: Site, site_name: str, nodes: int, kind: str) -> str:
     """Return why this job cannot use the value of `key`, with the remedy; '' if it can."""
     if key != "standby" and getattr(run, key) < 0:
         return "give a number that is not negative"
@@ -60,7 +60,7 @@ def _find_problem(key: str, run: "Run", site: "Site", site_name: str, nodes: int
     return ""
 
 
-def _find_standby_problem(run: "Run", site: "Site", site_name: str) -> str:
+def _find_standby_problem(run: Run, site: Site, site_name: str) -> str:
     if not all(part.isidentifier() for part in re.split("[,.]", run.standby)):
         return "give module names with commas between them, such as torch,torch._dynamo"
     if site.launch_by:
@@ -68,7 +68,7 @@ def _find_standby_problem(run: "Run", site: "Site", site_name: str) -> str:
     return "" if run.max_restarts else NEEDS_RESTARTS
 
 
-def _find_spare_nodes_problem(run: "Run", site: "Site", site_name: str, kind: str) -> str:
+def _find_spare_nodes_problem(run: Run, site: Site, site_name: str, kind: str) -> str:
     if problem := _find_replacement_problem(run, site, site_name):
         return problem
     if kind == "chain" and not run.max_restarts:
@@ -76,7 +76,7 @@ def _find_spare_nodes_problem(run: "Run", site: "Site", site_name: str, kind: st
     return ""
 
 
-def _find_min_nodes_problem(run: "Run", site: "Site", site_name: str, nodes: int) -> str:
+def _find_min_nodes_problem(run: Run, site: Site, site_name: str, nodes: int) -> str:
     if problem := _find_replacement_problem(run, site, site_name):
         return problem
     if run.min_nodes > nodes:
@@ -84,7 +84,7 @@ def _find_min_nodes_problem(run: "Run", site: "Site", site_name: str, nodes: int
     return "" if run.max_restarts else NEEDS_RESTARTS
 
 
-def _find_replacement_problem(run: "Run", site: "Site", site_name: str) -> str:
+def _find_replacement_problem(run: Run, site: Site, site_name: str) -> str:
     """Return why the site cannot replace or leave out a failed node; '' if it can."""
     if site.scheduler != "slurm":
         return (

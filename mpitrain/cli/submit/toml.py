@@ -1,13 +1,11 @@
 """Reads a TOML file. `plan` defines its keys."""
 
-import contextlib
-import importlib
 import re
+import tomllib
 from pathlib import Path
 from typing import Any
 
 from mpitrain import config
-from mpitrain.cli.submit.render import REMEDY
 from mpitrain.errors import UsageError
 from mpitrain.utils import resources, textfile
 
@@ -26,16 +24,8 @@ class _Float(float):
         return self._text
 
 
-def _parser() -> Any:
-    for name in ("tomllib", "tomli"):  # Python 3.10 has the second, if somebody installed it
-        with contextlib.suppress(ImportError):
-            return importlib.import_module(name)
-    raise UsageError(f"Python 3.10 needs tomli to read TOML: {REMEDY}")
-
-
 def read(path: str | Path) -> dict[str, Any]:
     """Return the table in the file; raises UsageError naming the line and what is wrong with it."""
-    tomllib = _parser()
     text = _read_text(path)
     try:
         table: dict[str, Any] = tomllib.loads(text, parse_float=_Float)

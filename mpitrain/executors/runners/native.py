@@ -256,7 +256,7 @@ def load(path=""):
 def _extension(path):
     """Return the extension module that was built beside the library at `path`, or None."""
     # a Python without its lock names no such suffix: it would load the file, and crash
-    if sys.version_info < (3, 11) or ".abi3.so" not in EXTENSION_SUFFIXES:
+    if ".abi3.so" not in EXTENSION_SUFFIXES:
         return None
     name = "mpitrain._native.again"  # whole: it is entered in sys.modules, beside the program's own
     spec = importlib.util.spec_from_file_location(name, path.with_name("again.abi3.so"))

@@ -1,15 +1,12 @@
 """Place: where the main thread is, for the status page.
 
 sys._current_frames() hands out frames that the other thread goes on to use while they are looked
-at: under Python 3.11 that has ended a run with a segmentation fault. faulthandler reads them in one
-go, and writes what it has read.
+at, which can crash. faulthandler reads them in one go, and writes what it has read.
 """
 
-import ctypes
 import faulthandler
 import os
 import re
-import sys
 import threading
 import weakref
 
@@ -41,7 +38,6 @@ class Place:
         self._file = memfile.create("stacks")
         self._lock = threading.Lock()
         self._last = "", ""
-        self._dump = _dumper()
 
     def __call__(self):
         """Return "train.py:12 in step", the program's innermost frame, and the call it is in.
@@ -50,7 +46,7 @@ class Place:
         """
         with self._lock:
             os.lseek(self._file, 0, os.SEEK_SET)
-            self._dump(self._file)
+            faulthandler.dump_traceback(self._file)
             told = os.pread(self._file, os.lseek(self._file, 0, os.SEEK_CUR), 0)
         told, thread = told.decode(errors="replace"), threading.main_thread().ident
         if not has_failed(told, thread):
@@ -60,37 +56,6 @@ class Place:
     def close(self):
         """Give the memory back."""
         os.close(self._file)
-
-
-def _dumper():
-    """Return a function that writes the main thread's stack to a file, as faulthandler does.
-
-    Python 3.11 lists a new thread before it is initialized, so a dump of all threads can crash
-    while a C thread, such as one of torch's, enters Python. There only the main thread is read.
-    """
-    main, api = threading.main_thread(), ctypes.pythonapi
-    if sys.version_info[:3] == (3, 13, 0):
-        return _dump_frames
-    if (sys.version_info[:2] != (3, 11) or threading.current_thread() is not main
-            or not hasattr(api, "_Py_DumpTraceback")):
-        return faulthandler.dump_traceback
-    state = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyThreadState_Get", api))()
-
-    def dump(file):
-        os.write(file, f"Thread 0x{main.ident:016x} ".encode())
-        api._Py_DumpTraceback(file, ctypes.c_void_p(state))
-    return dump
-
-
-def _dump_frames(file):
-    """Avoid faulthandler, which crashes in 3.13.0 while a function returns to C (gh-123967)."""
-    ident = threading.main_thread().ident
-    frame, lines = sys._current_frames().get(ident), [f"Thread 0x{ident:016x} "]
-    while frame is not None:
-        code = frame.f_code
-        lines.append(f'  File "{code.co_filename}", line {frame.f_lineno} in {code.co_name}')
-        frame = frame.f_back
-    os.write(file, "\n".join(lines).encode(errors="replace"))
 
 
 def innermost(told, thread):

@@ -25,7 +25,7 @@ class RemoteStatus:
     is in flight; of those that wait behind it, the latest is kept.
     """
 
-    def __init__(self, comm: "MPI.Comm") -> None:
+    def __init__(self, comm: MPI.Comm) -> None:
         self._comm = comm
         self._queued: dict[tuple[int, int], bytes] = {}  # by peer and tag
         self._sends: dict[tuple[int, int], tuple[MPI.Request, bytes]] = {}
@@ -81,7 +81,7 @@ class RemoteStatus:
         with contextlib.suppress(MPI.Exception):  # the peer is lost, which the report will say
             self._sends[peer, tag] = self._comm.Issend(data, peer, tag), data
 
-    def _ended(self, request: "MPI.Request") -> bool:
+    def _ended(self, request: MPI.Request) -> bool:
         from mpi4py import MPI
 
         try:

@@ -193,7 +193,7 @@ class _Group:
 
 
 def _change(table):
-    """Leave `table` as it is, but changed: for what torch 2.8 to 2.11 have compiled already."""
+    """Leave `table` as it is, but changed: for what torch 2.10 and 2.11 have compiled already."""
     table[""] = None
     del table[""]
 

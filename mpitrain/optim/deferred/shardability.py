@@ -415,7 +415,7 @@ class _Split:
             self.options.append(options_of(stepped))
         return self.options
 
-    def matches(self, whole: "_Split", options: Options, grads: Grads, calls: Calls | None) -> bool:
+    def matches(self, whole: _Split, options: Options, grads: Grads, calls: Calls | None) -> bool:
         """Step, and return whether the result equals that of `whole` up to rounding.
 
         It must also make the `calls` of `whole`, if given. Rounding can hide what depends on a

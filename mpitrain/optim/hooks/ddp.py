@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Protocol, cast, overload
 
 import torch
 import torch.distributed as dist
@@ -43,10 +43,8 @@ if TYPE_CHECKING:
 
     Sharded = FSDPModule | Sequence[Module]
 
-P = ParamSpec("P")
 
-
-class _Register(Protocol[P]):
+class _Register[**P](Protocol):
     """A register function. A plain model in a single process gets the members of a `DDPState`."""
 
     @overload
@@ -57,7 +55,7 @@ class _Register(Protocol[P]):
     def __call__(self, model: Module, *a: P.args, **k: P.kwargs) -> DDPState | FSDPState: ...
 
 
-def _overloaded(function: Callable[Concatenate[Any, P], Any]) -> _Register[P]:
+def _overloaded[**P](function: Callable[Concatenate[Any, P], Any]) -> _Register[P]:
     return cast(Any, function)
 
 

@@ -37,7 +37,7 @@ DENSE_IN_FLIGHT = 2  # buckets: one is sent while the next is filled
 
 
 @never_compile
-def communication_hook(reducer: "BucketReducer", bucket: dist.GradBucket) -> Future[Tensor]:
+def communication_hook(reducer: BucketReducer, bucket: dist.GradBucket) -> Future[Tensor]:
     reducer.streams.add(bucket.buffer().device)
     with reducer.streams:
         return reducer.reduce(bucket)

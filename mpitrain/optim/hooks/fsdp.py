@@ -267,9 +267,8 @@ def _check_managed(params: Parameters, units: Sequence[Unit]) -> None:
 def _check_local_step(optimizer: Any) -> None:
     """DTensor takes the replicas for equal, and may divide a matrix product between them."""
     for each in state_holders(optimizer):
-        is_muon = isinstance(each, getattr(torch.optim, "Muon", ()))  # since torch 2.9
         name = type(each).__name__
-        if is_muon:
+        if isinstance(each, torch.optim.Muon):
             refuse("divided_optimizer", f"{name} multiplies matrices, {MIXES_REPLICAS}")
         elif not has_known_step(each):
             LOG.info("it is unknown whether %s multiplies matrices, %s", name, MIXES_REPLICAS)

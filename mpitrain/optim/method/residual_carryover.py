@@ -69,7 +69,7 @@ class ResidualCarryover:
             self.remove_hooks()
         return result
 
-    def replace(self, old: "ResidualCarryover | None" = None) -> None:
+    def replace(self, old: ResidualCarryover | None = None) -> None:
         """Drop all residuals, and take those that `old` has for the same parameters."""
         self._residuals = {}
         self.pending = set()

@@ -188,7 +188,7 @@ def _run_dir() -> str:
 def _read(run_dir: PathLike) -> Record:
     try:
         return Record(**json.loads(outcome.noted(run_dir, FILE)))
-    except (ValueError, TypeError):  # the first start, or a run directory of an older release
+    except ValueError, TypeError:  # the first start, or a run directory of an older release
         return Record()
 
 

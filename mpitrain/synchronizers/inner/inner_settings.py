@@ -10,7 +10,7 @@ from math import sqrt
 from typing import Any
 
 import torch
-from torch.optim import SGD, Adam, AdamW
+from torch.optim import SGD, Adam, AdamW, Muon
 
 from mpitrain.errors import UsageError
 from mpitrain.utils.optimizer_list import check_not_zero, state_holders
@@ -21,7 +21,6 @@ GAIN = 1 / (1 - OUTER_MOMENTUM)
 INNER_MOMENTUM = 0.1
 MUON_MOMENTUM = 0.8  # with less, Muon orthogonalizes mostly noise
 MAX_REPLICAS = 8  # beyond this, a higher rate loses more by drift than it gains
-Muon = getattr(torch.optim, "Muon", ())  # since torch 2.9
 Group = dict[str, Any]
 
 

@@ -36,7 +36,7 @@ class Event(NamedTuple):
         return self.fragment * len(_NAMES) + _NAMES.index(self.name)
 
     @staticmethod
-    def decode(number: int) -> "Event":
+    def decode(number: int) -> Event:
         fragment, position = divmod(number, len(_NAMES))
         return Event(_NAMES[position], fragment)
 

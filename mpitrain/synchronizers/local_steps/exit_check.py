@@ -21,7 +21,7 @@ from mpitrain.gradients import left_behind
 from mpitrain.runtime.preemption.signals import is_stopping
 from mpitrain.utils.user_code import warn
 
-_due: dict["ExitCheck", str] = {}  # with the program's name for what has `synchronize()`
+_due: dict[ExitCheck, str] = {}  # with the program's name for what has `synchronize()`
 
 
 class ExitCheck:

@@ -191,7 +191,7 @@ def test_a_made_up_file_is_damaged_in_one_line(tmp_path, sound, lister, what):
     change(path, HOSTILE[what])
     try:
         reseal(path)  # so that only what it says of itself can give it away
-    except (CheckpointError, ValueError, IndexError, MemoryError, OverflowError):
+    except CheckpointError, ValueError, IndexError, MemoryError, OverflowError:
         pass
     if what == "an empty table":
         assert content(path, lister)[3] == {}  # sound, and fits nothing

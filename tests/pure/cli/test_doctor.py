@@ -21,7 +21,7 @@ SOUND = doctor.Facts(
 )
 
 FAULTS = {
-    "python": ({"python": (3, 9)}, "FAIL", "3.10"),
+    "python": ({"python": (3, 13)}, "FAIL", "3.14"),
     "mpi library": ({"mpi_error": "MPI_Init did not return within 60 s"}, "FAIL", "mpi4py"),
     "thread level": ({"level": 1}, "WARN", "MPI_THREAD_MULTIPLE"),
     "one mpi": (
@@ -33,7 +33,7 @@ FAULTS = {
     "alone": ({"world": 4}, "FAIL", "clean"),
     "native": ({"native": "libmpitrain.so does not exist"}, "WARN", "make native"),
     "gpu": ({"gpu_files": 2}, "WARN", "CUDA_VISIBLE_DEVICES"),
-    "torch": ({"torch": "2.7.1"}, "FAIL", "2.8"),
+    "torch": ({"torch": "2.9.1"}, "FAIL", "2.10"),
     "h5py": ({"h5py_error": "it is not installed"}, "WARN", "pip install h5py"),
     "allocation": ({"job": "17", "job_nodes": 4}, "WARN", "site's MPI"),
     "fork": ({"fork_hazard": "of Slingshot"}, "WARN", "__main__"),

@@ -23,15 +23,8 @@ def test_a_module_of_the_program_may_have_its_name(again, monkeypatch):
     assert sys.modules["again"] is own and not hasattr(own, "abi")
 
 
-@pytest.mark.parametrize(
-    "where, name, value",
-    [
-        (native, "EXTENSION_SUFFIXES", [".cpython-313t-x86_64-linux-gnu.so", ".so"]),
-        (sys, "version_info", (3, 10, 14)),
-    ],
-)
-def test_a_python_for_which_it_is_not_leaves_it_alone(again, monkeypatch, where, name, value):
-    monkeypatch.setattr(where, name, value)
+def test_a_free_threaded_python_leaves_it_alone(again, monkeypatch):
+    monkeypatch.setattr(native, "EXTENSION_SUFFIXES", [".cpython-314t-x86_64-linux-gnu.so", ".so"])
     assert native.load().again is None
 
 

@@ -5,9 +5,6 @@ import subprocess
 import sys
 
 import pytest
-from line_counts import without_gc
-
-from mpitrain.executors.watchdog.place import Place
 
 LIBRARY = """
 #include <pthread.h>
@@ -46,7 +43,6 @@ assert any(places.result())
 
 
 @pytest.mark.long
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the crash is Python 3.11's")
 @pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
 def test_reading_the_stack_does_not_crash(tmp_path):
     library = tmp_path / "threads.so"
@@ -57,18 +53,4 @@ def test_reading_the_stack_does_not_crash(tmp_path):
 
 
 def test_the_stack_is_read_while_a_function_returns_to_c():
-    """Python 3.13.0's faulthandler crashes here."""
     assert subprocess.run([sys.executable, "-c", RETURNS_TO_C], timeout=60).returncode == 0
-
-
-def test_the_reader_for_python_3_13_0_agrees_with_faulthandler(monkeypatch):
-    readers = [Place()]
-    with monkeypatch.context() as patch:
-        patch.setattr(sys, "version_info", (3, 13, 0))
-        readers.append(Place())
-    places = set()
-    for read in readers:
-        with without_gc():  # a collection inside sys._current_frames() can crash Python 3.11
-            places.add(read()[0])
-        read.close()
-    assert len(places) == 1 and places.pop().startswith("test_place_while_running.py:")

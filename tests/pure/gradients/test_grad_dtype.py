@@ -9,8 +9,6 @@ import mpitrain as mt
 from mpitrain.comm.threaded import run
 from mpitrain.errors import UsageError
 
-pytestmark = pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="an older torch")
-
 
 class Constant(torch.autograd.Function):
     """Gives its input a float32 gradient of `value`."""

@@ -3,7 +3,6 @@
 import importlib.util
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -17,8 +16,7 @@ NATIVE = Path(__file__).resolve().parents[3] / "native"
 def test_the_native_part_is_built():
     library = native.load()
     assert library is not None, native.reason()
-    if sys.version_info >= (3, 11):  # the extension module needs its stable ABI
-        assert library.again is not None, "no extension module: are Python's headers there?"
+    assert library.again is not None, "no extension module: are Python's headers there?"
 
 
 def test_the_compiler_has_sanitizers(tmp_path):

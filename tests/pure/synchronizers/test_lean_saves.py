@@ -210,7 +210,6 @@ def test_a_row_that_only_another_replica_has_used_keeps_its_second_moment():
     torch.testing.assert_close(on(THREE, program), [mean] * 3, rtol=2**-8, atol=0)
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
 def test_muon_keeps_its_momentum():
     before, after = moments_around_a_save(torch.optim.Muon, (32, 24))
     assert_equal(after["momentum_buffer"], from_owners(before, "momentum_buffer"))

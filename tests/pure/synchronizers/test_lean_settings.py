@@ -233,7 +233,6 @@ def test_another_packages_adamw_with_a_tensor_rate_gets_no_changing_float():
     assert max(decays) == pytest.approx(DECAY)
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
 def test_muon_equals_plain_torch():
     def step(net, optimizer, replica, number):
         net[0].grad = normal(0, 6, 8) + normal(1 + 2 * number + replica, 6, 8)

@@ -21,7 +21,7 @@ fault, _, when = (faults[attempt] if attempt < len(faults) else "").partition("@
 def is_running(pid):
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -165,7 +165,7 @@ def _try_on_zeros(func, args, kwargs):
     forms = list(map(_form, operands))
     try:
         results = func(*args, **kwargs)
-    except (RuntimeError, IndexError):
+    except RuntimeError, IndexError:
         return None
     layouts = {getattr(x, "layout", None) for x in tree_leaves(results) if x is not None}
     if layouts != {torch.strided} or forms != list(map(_form, operands)):  # `out` was resized

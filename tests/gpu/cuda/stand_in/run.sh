@@ -17,7 +17,7 @@ cd "$(dirname "$0")/../../../.."
 environment=$PWD/.venv-cuda
 python=$environment/bin/python
 built=$environment/stand-in
-torch=2.14.1  # the newest that was tried; what constraints.txt names may be a build without CUDA
+torch=$(sed -n 's/^torch==//p' constraints.txt)
 packages=("torch==$torch" setuptools numpy mpi4py mpich h5py pytest pytest-mpi
     lightning transformers accelerate)
 pip=("$python" -m pip --disable-pip-version-check --quiet)
@@ -35,8 +35,8 @@ exec 9>"$built/lock"
 flock 9
 if ! grep -qsxF "${packages[*]}" "$environment/.installed"; then
     echo "installing torch for CUDA and other packages into $environment: minutes" >&2
-    test -e "$python" || "${PYTHON:-python3}" -m venv "$environment"
-    "${pip[@]}" install --no-compile -c <(grep -v '^torch==' constraints.txt) "${packages[@]}"
+    test -e "$python" || "${PYTHON:-python$(<.python-version)}" -m venv "$environment"
+    "${pip[@]}" install --no-compile -c constraints.txt "${packages[@]}"
     env -u PYTHONDONTWRITEBYTECODE "$python" -c 'import lightning, transformers.trainer'  # compiles
     echo "${packages[*]}" >"$environment/.installed"
 fi
