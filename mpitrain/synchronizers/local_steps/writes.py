@@ -83,6 +83,7 @@ class Writes:
         samples = self._samples
         samples.written.update(state.get("written", ()))
         samples.moved.update(state.get("moved", ()))
+        self._just_sent.update(state.get("just_sent", ()))
         digests = (each for each in state.get("digests", ()) if each[0] in indices)
         samples.written.update(i for i, old in digests if sketch_digest(self._params[i]) != old)
         self._quiet = dict(state.get("quiet", ()))
@@ -341,6 +342,7 @@ class Writes:
             "digests": [(index, sketch_digest(self._params[index])) for index in own_weights],
             "written": sorted(self._samples.written),
             "moved": sorted(self._samples.moved),
+            "just_sent": sorted(self._just_sent),
             "quiet": sorted(self._quiet.items()),
             "sums": [(i, x if is_open else x - self._params[i]) for i, x in self._sums.items()],
         }
