@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from mpitrain.errors import UsageError
+from mpitrain.utils.torch_compat import casting_optimizer_state
 
 # Elements that are updated together. This bounds the temporaries, which on a CPU stay in the cache.
 CPU_BATCH, DEVICE_BATCH = 1 << 16, 1 << 25
@@ -79,7 +80,8 @@ class LayerwiseOptimizer(Optimizer, ABC):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load `state_dict`. Unlike in torch, the state of 16-bit parameters stays in float32."""
-        super().load_state_dict(state_dict)
+        with casting_optimizer_state():
+            super().load_state_dict(state_dict)
         for group, saved in zip(self.param_groups, state_dict["param_groups"], strict=True):
             for name, value in self.defaults.items():  # missing in a state of SGD or AdamW
                 group.setdefault(name, value)

@@ -60,6 +60,11 @@ def gradient_dtype(param: torch.Tensor) -> torch.dtype:
     return grad_dtype_of(param) or param.dtype
 
 
+def casting_optimizer_state() -> contextlib.AbstractContextManager[Any]:
+    """For a caller that restores the state's dtypes after a load. torch 2.16 warns of the cast."""
+    return getattr(torch.optim, "preserve_state_dtype_on_load", contextlib.nullcontext)(False)
+
+
 # Tensor subclasses
 disable_torch_function = lookup(DEFERRED, "torch._C.DisableTorchFunctionSubclass")
 disabled_torch_function = lookup(DEFERRED, "torch._C._disabled_torch_function_impl")

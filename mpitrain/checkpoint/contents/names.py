@@ -182,9 +182,9 @@ def load_optimizer(saved, optimizer, model):
         numbers.update({name: start + place for place, name in enumerate(names)})
         functions = {key: value for key, value in mine.items() if callable(value)}
         groups.append({**functions, **group, "params": [numbers[name] for name in names]})
-    optimizer.load_state_dict({"state": {numbers[name]: slots
-                                         for name, slots in saved["state"].items()},
-                               "param_groups": groups})
+    numbered = {numbers[name]: slots for name, slots in saved["state"].items()}
+    with torch_compat.casting_optimizer_state():
+        optimizer.load_state_dict({"state": numbered, "param_groups": groups})
     parameters = parameters_of(optimizer)
     state = optimizer.state
     for name, slots in saved["state"].items():

@@ -52,7 +52,7 @@ launch.finalize()
 class Facts:
     """What was found. Strings are '' and numbers 0 where nothing was."""
 
-    python: tuple = (3, 11)
+    python: tuple = (3, 14)
     torch: str = ""           # its version
     torch_error: str = ""
     mpi: str = ""             # "Open MPI 5.0.11"
