@@ -183,7 +183,7 @@ def interrupt(number, function):
         ):
             # A miss in the attribute cache clears a pending exception. Force the miss, so that C
             # code that reads an attribute with the interrupt pending fails every time.
-            sys._clear_type_cache()
+            sys._clear_internal_caches()
             raise KeyboardInterrupt
 
     with without_gc():
