@@ -19,6 +19,7 @@ from collections import deque
 from math import inf
 from threading import get_ident
 
+from mpitrain.executors.engine.lock import Lock
 from mpitrain.utils import gpu_threads, run_clock
 
 SLICE = 0.1  # seconds: the longest stay in a poll, so that Python signal handlers run
@@ -46,7 +47,7 @@ class Seat:
     """
 
     def __init__(self, busy, drive, wake, background):
-        self.lock = threading.RLock()  # which knows its owner; never taken twice
+        self.lock = Lock()
         self.changed = threading.Condition(self.lock)  # something ended, or the seat is free
         self._called = threading.Condition(self.lock)  # the background thread may have to drive
         self.driver = None  # the thread's ident

@@ -42,12 +42,13 @@ class SaveAgain(TrainerCallback):
         control.should_save = (out / f"saved.{state.global_step}").exists()
 
 
-for callback, folder in (Wait, out), (SaveAgain, out / "straight"):
+if __name__ == "__main__":  # the loader workers import this file
+    for callback, folder in (Wait, out), (SaveAgain, out / "straight"):
 
-    def train_with_callback(trainer, callback=callback, **method):
-        trainer.add_callback(callback)
-        trainer.args.dataloader_num_workers = 1
-        return train(trainer, **method | {"resume_from_checkpoint": None})  # as TRL's scripts do
+        def train_with_callback(trainer, callback=callback, **method):
+            trainer.add_callback(callback)
+            trainer.args.dataloader_num_workers = 1
+            return train(trainer, **method | {"resume_from_checkpoint": None})  # as in TRL
 
-    finetune.train = train_with_callback
-    finetune.main([*options, f"--out={folder}"])
+        finetune.train = train_with_callback
+        finetune.main([*options, f"--out={folder}"])
