@@ -10,6 +10,9 @@ It trains the runs that the CSV file lacks, and prints the tables. docs/figures/
 has our runs. Replicas are threads; dense training is plain torch. All use the schedule of
 `tests.worth`, no clipping, and AdamW for the weights that a task does not give to Muon. The dense
 rates and `lean_diloco` were tuned on seeds 0 to 2; its conversion of Muon, on other tasks.
+
+The text of Bytes and Words is the standard library of the running Python. Our runs read that of
+Python 3.11.2, so measure anything new in a file of its own.
 """
 
 import copy
@@ -335,12 +338,18 @@ def print_row(path, case, methods, seeds=SEEDS):
     print(*case, *(f"{share:.2f}" for share in shares), flush=True)
 
 
-def report(path, methods):
-    for factor in 1, 2, 0.5:
+def print_rates(path, cases, methods, factors=(1, 2, 0.5)):
+    for factor in factors:
         print(f"{factor} times the best dense rate:", ", ".join(methods))
-        for case in CASES:
-            seeds = SEEDS if factor == 1 or case.replicas < 32 else SEEDS[:1]
+        for case in cases:
+            seeds = SEEDS if factor == 1 or case.replicas == 4 else SEEDS[:1]
             print_row(path, case._replace(rate=factor * case.rate), methods, seeds)
+
+
+def report(path, methods):
+    print_rates(path, CASES, methods)
+    print_rates(path, MUON_CASES, [x for x in methods if x == "lean_diloco"])
+    print_rates(path, MUON_CASES, [x for x in methods if x == "int4"], factors=[1])
     dilocos = [x + saves for x in methods if "diloco" in x for saves in ("", WITH_SAVES)]
     print("Saves and unequal data:", ", ".join(dilocos))
     for case in HARD_CASES:
