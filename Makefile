@@ -153,10 +153,11 @@ clean:  ## remove the environments and what was built
 		build mpitrain.egg-info mpitrain/_native/*.so
 
 # Stamps: a step runs again only when what it depends on has changed.
+# An environment links to the interpreter itself: the virtual machines of the tests see no other path.
 $(VENV)/.created .venv-docs/.created .venv-torchtitan/.created:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
 		{ echo "$(PYTHON) is missing or too old: install Python 3.14, or set PYTHON to it"; exit 1; }
-	@$(PYTHON) -m venv $(@D) || \
+	@"$$($(PYTHON) -c 'import os, sys; print(os.path.realpath(sys.executable))')" -m venv $(@D) || \
 		{ echo "no venv: install Python's venv module, or set PYTHON"; rm -rf $(@D); exit 1; }
 	@touch $@
 
