@@ -576,13 +576,17 @@ ncclResult_t ncclRecv(void *out, size_t count, ncclDataType_t dtype, int peer, n
 #define MISSING(name) \
     void missing_##name() __asm__(#name); \
     void missing_##name() { fail(#name " is not supported"); }
-MISSING(ncclCommDeregister) MISSING(ncclCommGetUniqueId) MISSING(ncclCommGrow)
-MISSING(ncclCommInitAll) MISSING(ncclCommInitRankScalable) MISSING(ncclCommMemStats)
-MISSING(ncclCommRegister) MISSING(ncclCommResume) MISSING(ncclCommRevoke) MISSING(ncclCommShrink)
-MISSING(ncclCommSuspend) MISSING(ncclCommWindowDeregister) MISSING(ncclCommWindowRegister)
-MISSING(ncclDevCommCreate) MISSING(ncclDevCommDestroy) MISSING(ncclGetLsaMultimemDevicePointer)
+MISSING(ncclAllGatherConfig) MISSING(ncclAllReduceConfig) MISSING(ncclAlltoAllConfig)
+MISSING(ncclBroadcastConfig) MISSING(ncclCommDeregister) MISSING(ncclCommGetUniqueId)
+MISSING(ncclCommGrow) MISSING(ncclCommInitAll) MISSING(ncclCommInitRankScalable)
+MISSING(ncclCommMemStats) MISSING(ncclCommRegister) MISSING(ncclCommResume) MISSING(ncclCommRevoke)
+MISSING(ncclCommShrink) MISSING(ncclCommSuspend) MISSING(ncclCommWindowDeregister)
+MISSING(ncclCommWindowRegister) MISSING(ncclDevCommCreate) MISSING(ncclDevCommDestroy)
+MISSING(ncclGatherConfig) MISSING(ncclGetLsaMultimemDevicePointer)
+MISSING(ncclGetMultimemDeviceLeInfo) MISSING(ncclGetPeerDeviceLeInfo)
 MISSING(ncclGetPeerDevicePointer) MISSING(ncclGroupSimulateEnd) MISSING(ncclMemAlloc)
-MISSING(ncclMemFree) MISSING(ncclPutSignal) MISSING(ncclSignal) MISSING(ncclWaitSignal)
-MISSING(ncclWinGetUserPtr)
+MISSING(ncclMemFree) MISSING(ncclPutSignal) MISSING(ncclReduceConfig)
+MISSING(ncclReduceScatterConfig) MISSING(ncclSetEncryption) MISSING(ncclSignal)
+MISSING(ncclWaitSignal) MISSING(ncclWinGetUserPtr)
 
 } // extern "C"
