@@ -4,7 +4,7 @@
     mpitrain launch -n 2 jobs/examples/lightning_cli.py fit --config your.yaml
 
 Needs lightning_cli.yaml, lightning_module.py, task.py, devices.py and
-`pip install lightning "jsonargparse[signatures]"`.
+`pip install lightning "jsonargparse[signatures]<5"`.
 """
 
 import sys

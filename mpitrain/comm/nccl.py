@@ -97,7 +97,8 @@ class Nccl:
         if ranks not in self._groups:
             store = dist.PrefixStore(f"nccl {hash(ranks)}", self._store)
             seconds = min(self._engine.timeout + TORCH_MARGIN, MAX_SECONDS)
-            group = torch_compat.nccl_group(store, ranks.index(self._rank), len(ranks), seconds)
+            place = ranks.index(self._rank), len(ranks)
+            group = torch_compat.nccl_group(store, *place, seconds, self._device)
             self._groups[ranks] = NcclCollectives(group)
         return self._groups[ranks]
 

@@ -335,12 +335,17 @@ def end_record(record: Any, future: Any) -> None:
 
 
 @needs(NCCL, _GROUP, "_set_default_backend _register_backend")
-def nccl_group(store: Any, rank: int, size: int, seconds: float) -> Any:
+def nccl_group(store: Any, rank: int, size: int, seconds: float, device: torch.device) -> Any:
     """Return an unregistered NCCL process group. It connects in its first collective."""
     nccl = torch.distributed.ProcessGroupNCCL
     options = nccl.Options()
     options._timeout = timedelta(seconds=seconds)
-    return _group_of(nccl(store, rank, size, options), store, "cuda", "NCCL")
+    if nccl is getattr(torch.distributed, "ProcessGroupNCCL2", None):
+        options.lazy_init = True  # type: ignore[attr-defined]
+        backend = nccl(store, rank, size, options, device)  # or it takes the GPU numbered `rank`
+    else:
+        backend = nccl(store, rank, size, options)
+    return _group_of(backend, store, "cuda", "NCCL")
 
 
 @needs(NCCL, "torch.distributed.ProcessGroupGloo", "_set_default_timeout")

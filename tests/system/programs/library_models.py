@@ -10,6 +10,7 @@ import warnings
 from contextlib import nullcontext
 from functools import partial
 from itertools import product
+from unittest import mock
 
 import exports
 import torch
@@ -102,7 +103,9 @@ def wav2vec2_with_weight_norm_and_dropped_layers():
 
 @model
 def graph_network_with_generated_code():
-    from torch_geometric.nn import GCN
+    # At its import, PyTorch Geometric 2.8 calls `torch.jit.script`, which torch 2.16 lacks.
+    with mock.patch.object(torch.jit, "script", lambda x: x, create=True):
+        from torch_geometric.nn import GCN
 
     return GCN(32, 32, 2), lambda: (torch.randn(6, 32), torch.randint(6, (2, 12)))
 

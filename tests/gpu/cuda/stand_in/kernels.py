@@ -47,6 +47,10 @@ ALLOCATIONS = {"empty_like", "new_empty", "new_empty_strided"}
 BETWEEN_DEVICES = {"copy_", "_to_copy", "_foreach_copy_", "index", "index_put_", "_index_put_impl_"}
 DATA_DEPENDENT = {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output}
 COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
+EXPLICIT = (
+    torch._C.DispatchKey.CompositeExplicitAutograd,
+    torch._C.DispatchKey.CompositeExplicitAutogradNonFunctional,
+)
 CALL = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 
 _runtime = ctypes.CDLL("libcudart.so.13")
@@ -76,8 +80,9 @@ class Kernels(TorchDispatchMode):
             # a class that answers itself: p.grad while its value is under way, say
             return NotImplemented
         if func.namespace == "fsdp":  # written in Python: emulate the operations that it calls
+            key = next(filter(func.has_kernel_for_dispatch_key, EXPLICIT))
             with Kernels():
-                return func._op_dk(torch._C.DispatchKey.CUDA, *args, **kwargs)
+                return func._op_dk(key, *args, **kwargs)
         if torch.is_inference_mode_enabled() and func.has_kernel_for_dispatch_key(COMPOSITE):
             with Kernels():  # otherwise autograd has decomposed it already
                 return func._op_dk(COMPOSITE, *args, **kwargs)
@@ -146,7 +151,9 @@ def _predict(func, args, kwargs):
     """Return the results as meta tensors or as positions of operands; None if they are unknown."""
     key = func, repr(tree_map_only(torch.Tensor, _form, (args, kwargs)))
     if key not in _predictions:
-        _predictions[key] = _try_on_zeros(func, args, kwargs)
+        _predictions[key] = _try_on(0, func, args, kwargs)  # valid indices
+        if _predictions[key] is None:
+            _predictions[key] = _try_on(1, func, args, kwargs)  # valid divisors
     return _predictions[key]
 
 
@@ -158,9 +165,9 @@ def _like(x, device):
     return torch.empty_strided(x.shape, x.stride(), dtype=x.dtype, device=device)
 
 
-def _try_on_zeros(func, args, kwargs):
-    """Zeros are valid indices. Meta kernels would import much, and may choose other strides."""
-    args, kwargs = tree_map_only(torch.Tensor, lambda x: _like(x, CPU).zero_(), (args, kwargs))
+def _try_on(value, func, args, kwargs):
+    """Fill the operands with `value`. Meta kernels would import much, and may choose other strides."""
+    args, kwargs = tree_map_only(torch.Tensor, lambda x: _like(x, CPU).fill_(value), (args, kwargs))
     operands = [x for x in tree_leaves((args, kwargs)) if isinstance(x, torch.Tensor)]
     forms = list(map(_form, operands))
     try:
