@@ -33,6 +33,7 @@ WAITING = 20_000    # events in memory at most, should nobody flush
 END = b"\n]\n"      # what every flush leaves at the end, and the next one overwrites
 
 on = False          # whether what happens now is recorded: test it before working out what to add
+stops_at_exit = True  # an exit handler can clear it, but cannot unregister another handler
 now = time.monotonic
 
 _file = None        # the Recorder, while there is one
@@ -44,7 +45,7 @@ def start(directory, rank, size, limit=LIMIT):
 
     Raises OSError if it cannot be written.
     """
-    global on, _file
+    global on, stops_at_exit, _file
     stop()
     if rank == 0:  # what an earlier run with more ranks has left is no part of this one
         for name in os.listdir(directory) if os.path.isdir(directory) else ():
@@ -52,8 +53,13 @@ def start(directory, rank, size, limit=LIMIT):
             if number.isdigit() and int(number) >= size:
                 _put_aside(os.path.join(directory, name))
     _file = Recorder(os.path.join(directory, f"rank-{rank}.json"), rank, size, limit)
-    on = True
-    atexit.register(stop)
+    on = stops_at_exit = True
+    atexit.register(_at_exit)
+
+
+def _at_exit():
+    if stops_at_exit:
+        stop()
 
 
 def stop():
@@ -63,7 +69,7 @@ def stop():
     recorder, _file = _file, None
     if recorder is not None:
         recorder.close()
-        atexit.unregister(stop)
+        atexit.unregister(_at_exit)
 
 
 def forget():

@@ -3,7 +3,7 @@
     mpitrain launch -n 2 jobs/examples/lightning_hydra.py name=small batch_size=8
 
 Give each experiment its own name: the same name resumes. Needs lightning_hydra.yaml,
-lightning_module.py, task.py, devices.py and `pip install lightning hydra-core`.
+lightning_module.py, task.py, devices.py and `pip install lightning "hydra-core>=1.4.0rc3"`.
 """
 
 import hydra

@@ -464,7 +464,7 @@ def _at_exit(is_last=False):
             if gloo_exit.groups and not is_last:  # the remaining exit handlers may use them
                 if _world is not None:
                     exit_hooks.run_shutdown_hooks()
-                atexit.unregister(traces.stop)  # `shutdown` still adds to the trace
+                traces.stops_at_exit = False  # `shutdown` still adds to the trace
                 exit_hooks.last_hooks.extend([lambda: _at_exit(is_last=True), traces.stop])
                 return
             gloo_exit.disconnect_later()

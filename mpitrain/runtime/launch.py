@@ -488,8 +488,8 @@ def _before_fork():
         return
     if hazard := rdma.fork_hazard():
         warn(f"fork() after MPI_Init can corrupt memory or hang on this node: {hazard}. "
-             "Give DataLoader multiprocessing_context='forkserver', which is the default "
-             "here under `mpitrain launch`", MPITrainRuntimeWarning, stacklevel=3)
+             "Keep Python's default start method, 'forkserver', and use "
+             "`mpitrain launch`", MPITrainRuntimeWarning, stacklevel=3)
     elif rdma.active_ports():
         rdma.inherit_pinned_memory()
 

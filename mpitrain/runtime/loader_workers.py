@@ -1,8 +1,7 @@
 """Prepares a launched rank for worker processes, such as those of a DataLoader.
 
-Where a fork after MPI_Init is safe, Python's start method is left alone. Elsewhere the default is a
-forkserver. Its workers receive their arguments as a pickle; functions and classes that have no
-importable name, such as lambdas, are then sent by value with cloudpickle.
+Python starts them from a forkserver. They receive their arguments as a pickle; functions and classes
+that have no importable name, such as lambdas, are sent by value with cloudpickle.
 """
 
 import importlib
@@ -20,19 +19,17 @@ from multiprocessing import reduction
 from typing import Any
 
 from mpitrain.errors import UsageError
-from mpitrain.runtime import cleanup, launch, mpi_lifecycle
+from mpitrain.runtime import cleanup
 from mpitrain.utils import rdma
 
 MAX_TEMP_DIR = 75  # bytes: a socket's path may have 107, and multiprocessing appends 32
 PICKLING_ERRORS = (pickle.PicklingError, AttributeError, TypeError)
 FUNCTIONS = (types.FunctionType, staticmethod, classmethod)
 _standard_dump = reduction.dump
-_notice = ""  # printed when the first worker starts
 
 
 def prepare(launch_name: str | None) -> None:
-    """Choose how workers start on this node. Local; call it before MPI_Init."""
-    global _notice
+    """Prepare for workers on this node. Local; call it before MPI_Init."""
     if launch_name:
         cleanup.name_semaphores(launch_name)
     temp_dir = tempfile.gettempdir()
@@ -41,26 +38,12 @@ def prepare(launch_name: str | None) -> None:
         multiprocessing.util.get_temp_dir()  # created once, and then cached
         tempfile.tempdir = temp_dir
     vars(reduction)["dump"] = _dump  # only spawn and forkserver call it
-    if hazard := rdma.fork_hazard():
-        # Only the default: after set_start_method, the program's own call of it would fail.
-        context: Any = multiprocessing.context
-        context._default_context._default_context = multiprocessing.get_context("forkserver")
+    if rdma.fork_hazard():  # starting the forkserver takes a fork
         multiprocessing.forkserver.ensure_running()
-        multiprocessing.set_start_method(None, force=True)
-        if launch.identity().rank == 0:
-            _notice = (
-                f"worker processes start from a forkserver, because fork() is unsafe here: "
-                f"{hazard}. They import the program again and do not see its later state; "
-                "torch.distributed is not initialized in them, so give the dataset its rank"
-            )
 
 
 def _dump(value: Any, file: Any, protocol: int | None = None) -> None:
     """Pickle as multiprocessing does, and fall back to cloudpickle."""
-    global _notice
-    if _notice:
-        mpi_lifecycle.warn(0, _notice)
-        _notice = ""
     buffer = io.BytesIO()
     try:
         _standard_dump(value, buffer, protocol)

@@ -340,12 +340,7 @@ def nccl_group(store: Any, rank: int, size: int, seconds: float, device: torch.d
     nccl = torch.distributed.ProcessGroupNCCL
     options = nccl.Options()
     options._timeout = timedelta(seconds=seconds)
-    if nccl is getattr(torch.distributed, "ProcessGroupNCCL2", None):
-        options.lazy_init = True  # type: ignore[attr-defined]
-        backend = nccl(store, rank, size, options, device)  # or it takes the GPU numbered `rank`
-    else:
-        backend = nccl(store, rank, size, options)
-    return _group_of(backend, store, "cuda", "NCCL")
+    return _group_of(nccl(store, rank, size, options), store, device, "NCCL")
 
 
 @needs(NCCL, "torch.distributed.ProcessGroupGloo", "_set_default_timeout")
@@ -357,7 +352,7 @@ def gloo_group(like: Any, connect_seconds: float) -> Any:
     connect = timedelta(seconds=connect_seconds)
     gloo = dist.ProcessGroupGloo(store, like.rank(), like.size(), connect)
     gloo._set_default_timeout(timeout)
-    return _group_of(gloo, store, "cpu", "GLOO")
+    return _group_of(gloo, store, torch.device("cpu"), "GLOO")
 
 
 declare(SUBGROUPS, _GROUP, "_device_types _get_backend")
@@ -401,11 +396,13 @@ def _timeout_of(group: Any) -> timedelta | None:
     return None
 
 
-def _group_of(backend: Any, store: Any, device: str, name: str) -> Any:
+def _group_of(backend: Any, store: Any, device: torch.device, name: str) -> Any:
     group = ProcessGroup(store, backend.rank(), backend.size())
     kind = getattr(ProcessGroup.BackendType, name)
     group._set_default_backend(kind)
-    group._register_backend(torch.device(device), kind, backend)
+    if device.index is not None:  # or torch 2.16 takes the GPU that has the number of the rank
+        group.bound_device_id = device
+    group._register_backend(torch.device(device.type), kind, backend)
     return group
 
 

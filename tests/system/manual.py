@@ -50,6 +50,7 @@ class Manual:
     def __init__(self, folder, environ):
         self.folder = folder
         self.environ = {**environ, "PATH": f"{Path(sys.executable).parent}:{environ['PATH']}"}
+        self.environ.pop("PYTHONUNBUFFERED", None)  # with it, mpirun mixes the ranks' lines
         self.pages = {}
         self.launch = None
         self.requests = 0

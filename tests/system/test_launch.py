@@ -3,7 +3,6 @@
 How a launch ends: see test_launch_ends; which mpiexec or srun starts it: see test_launch_command.
 """
 
-import multiprocessing
 import os
 import shlex
 import subprocess
@@ -13,7 +12,6 @@ import pytest
 from launched import COMMAND, LIMIT, PROGRAMS, execute, mpitrain
 
 from mpitrain.cli.launcher import command
-from mpitrain.utils import rdma
 
 pytestmark = pytest.mark.exits
 
@@ -23,9 +21,8 @@ pytestmark = pytest.mark.exits
 def test_every_rank_learns_who_it_is_before_the_program_runs(run_launch):
     ended = run_launch(3, "who.py", "--steps", "7", variables={"OMP_NUM_THREADS": "2"})
     assert ended.code == 0, ended
-    method = "forkserver" if rdma.fork_hazard() else multiprocessing.get_all_start_methods()[0]
     assert sorted(ended.output) == [
-        f"[{rank}] {rank} 3 {rank} 3 {rank} 3 {method} 2 True __main__ --steps 7"
+        f"[{rank}] {rank} 3 {rank} 3 {rank} 3 forkserver 2 True __main__ --steps 7"
         for rank in range(3)
     ]
 

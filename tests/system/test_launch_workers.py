@@ -1,6 +1,5 @@
 """How the workers of launched ranks start, and what a forked one must not keep alive."""
 
-import multiprocessing
 import re
 import subprocess
 import sys
@@ -22,14 +21,13 @@ start.main(sys.argv[2:])
 @pytest.mark.long
 def test_workers_start_as_under_plain_python_where_a_fork_is_safe(run_launch):
     ended = run_launch(2, "workers.py", "fork")
-    forked = multiprocessing.get_all_start_methods()[0] == "fork"  # not from Python 3.14 on
     assert ended.code == 0, ended
-    assert ended.output == [f"[0] [[100, 201], {[102, 203] if forked else [100, 201]}]"]
+    assert ended.output == ["[0] [[100, 201], [100, 201]]"]
     assert not [line for line in ended.errors if "forkserver" in line]
 
 
 @pytest.mark.long
-def test_elsewhere_they_start_from_a_forkserver_which_is_said_once(environ, tmp_path):
+def test_elsewhere_only_a_fork_that_the_program_asks_for_is_warned_of(environ, tmp_path):
     (tmp_path / "cxi0").mkdir()
     ended = mpitrain(
         "launch",
@@ -46,7 +44,6 @@ def test_elsewhere_they_start_from_a_forkserver_which_is_said_once(environ, tmp_
         code=0,
     )
     assert "[[100, 201], [100, 201]]" in ended.stdout  # the lambda sees what set_offset assigns
-    assert ended.stderr.count("start from a forkserver, because fork() is unsafe here: Sling") == 1
     assert ended.stderr.count("fork() after MPI_Init can corrupt memory") == 2
 
 

@@ -135,7 +135,7 @@ def test_the_program_for_torch_distributed_runs_under_each_launcher(manual):
 def test_the_doctor_prints_what_the_page_shows(manual, capsys):
     manual.follow("commands.md")
     ((_, installation),), ((_, train),) = (block.commands() for block in sessions("commands.md"))
-    facts = doctor.Facts(torch="2.13.0+cpu", mpi="MPICH 5.0.2", h5py="3.16.0")
+    facts = doctor.Facts(torch="2.16.0+cpu", mpi="MPICH 5.0.2", h5py="3.16.0")
 
     doctor.tell({}, doctor.examine(facts), as_json=False)
     assert shows(installation, capsys.readouterr().out)

@@ -355,6 +355,8 @@ class Snapshots:
         """Close without communicating: the other ranks may be gone."""
         if os.getpid() != self._pid or hasattr(sys, "last_value"):
             return
+        if not self._is_open:  # an earlier exit handler has closed it, too late to unregister this
+            return
         if self._awaits_shutdown and self._needs_other_nodes():
             return  # `_at_shutdown` follows, unless the job has failed
         with self._failing_the_exit():

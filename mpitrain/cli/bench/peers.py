@@ -109,7 +109,7 @@ def nccl_group(comm):
     dist = gloo_group(comm)
     if not dist.is_nccl_available():
         raise UsageError("--peers=ddp_nccl: this torch was built without NCCL; use ddp")
-    return dist.new_group(backend="nccl")
+    return dist.new_group(backend="nccl", device_id=comm.device)
 
 
 def end(comm):

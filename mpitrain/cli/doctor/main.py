@@ -74,7 +74,7 @@ class Facts:
     in_prefix: bool = True    # whether the MPI library lies in this environment: from a wheel
     job: str = ""             # the batch job that this process is in
     job_nodes: int = 0
-    start_method: str = "fork"  # of multiprocessing, in a rank that `launch` starts
+    start_method: str = "forkserver"  # of multiprocessing, in a rank that `launch` starts
     fork_hazard: str = ""       # why a fork after MPI_Init is unsafe on this node
     shm_free: int = 1 << 40   # bytes
     shm_total: int = 1 << 40

@@ -48,7 +48,8 @@ def check_process_group(comm: Any) -> Result:
     import torch.distributed as dist
 
     if not dist.is_initialized():
-        dist.init_process_group(dist.get_default_backend_for_device(comm.device))
+        gpu = comm.device if comm.device.type != "cpu" else None
+        dist.init_process_group(dist.get_default_backend_for_device(comm.device), device_id=gpu)
     dist.all_reduce(total := torch.ones(1, device=comm.device))
     verdict = "PASS" if total.item() == comm.size else "FAIL"
     counted = _plural(total.item(), "rank")

@@ -27,8 +27,8 @@ OPTIONAL |= {"_is_key_in_tls", "_remove_obj_from_tls", "_stash_obj_in_tls"}  # f
 OPTIONAL |= {"_in_backward_optimizers", "_torchdynamo_disable"}  # that torch sets on some objects
 OPTIONAL |= {"_extra_state", "_orig_mod", "_optimizer_", "_name_or_path", "_getframe"}
 # Python's own, our own, and keys of files, state dicts and operators that may be absent.
-NOT_OF_A_LIBRARY = """_DummyThread _Py_DumpTraceback _addressof _asdict _at_fork_reinit _config
-_current_frames _default_context _fields _forkserver _getframe _inheriting _is_owned
+NOT_OF_A_LIBRARY = """_DummyThread _addressof _asdict _at_fork_reinit _config
+_current_frames _fields _forkserver _getframe _inheriting _is_owned
 _preload_modules _run_module_as_main _sizeof _value_ _MCA_ _final _per_second _FillValue _Unsigned
 _kind _meta _mpitrain _get_lr_called_within_step _is_initial _last_lr _milestones
 _step_count _to_copy _catches_up _loop_resumes _num_yielded _step_due

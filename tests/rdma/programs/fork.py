@@ -10,6 +10,8 @@ import numpy
 import mpitrain as mt
 from mpitrain.utils import rdma
 
+FORK = multiprocessing.get_context("fork")
+
 comm = mt.init()
 values = (numpy.arange(1 << 18) % 1021).astype(numpy.float32)
 buffer, previous = numpy.empty_like(values), values.copy()
@@ -24,7 +26,7 @@ def check(expected, finish):
 for step in range(1, 4):
     buffer[:] = values * step + comm.rank
     work, finish = comm.all_reduce(buffer, algorithm="ring", async_op=True), multiprocessing.Event()
-    worker = multiprocessing.Process(target=check, args=(previous.copy(), finish))
+    worker = FORK.Process(target=check, args=(previous.copy(), finish))
     worker.start()
     previous[:] = values + step  # copy-on-write of registered pages
     comm.all_reduce(previous, algorithm="ring")
@@ -47,7 +49,7 @@ fresh[:] = values
 inherit, rdma.inherit_pinned_memory = rdma.inherit_pinned_memory, inherit_then_send
 other_channel = comm.split(0)
 if comm.rank % 2:  # its receiver comes later: at a fork, UCX deregisters what is not in flight
-    worker = multiprocessing.Process(target=lambda: sys.exit(not numpy.array_equal(fresh, values)))
+    worker = FORK.Process(target=lambda: sys.exit(not numpy.array_equal(fresh, values)))
     worker.start()
     worker.join()
     assert worker.exitcode == 0, "the worker did not inherit the buffer"
@@ -57,4 +59,4 @@ deadline = time.monotonic() + 120
 while not work.ended:  # `wait` would do the work itself
     assert time.monotonic() < deadline, "the progress thread did not resume"
     time.sleep(0.05)
-print(f"workers started by {multiprocessing.get_start_method()}.")
+print(f"workers started by {FORK.get_start_method()}.")

@@ -2,14 +2,19 @@
 
 Most of such a process's time goes into these imports, and a third of that into collections that
 free nothing. Afterwards the collector runs as usual, and skips what has been imported.
+
+Without a GPU, Triton is hidden, as in torch's build for CPUs. torch would import it in vain, and at
+the exit it would report the objects that the collector has skipped as leaks.
 """
 
 import gc
+import os
 import sys
 from functools import partial
 from importlib.machinery import PathFinder
 
 SLOW_MODULES = {"torch", "torch._dynamo", "transformers", "transformers.trainer", "lightning"}
+GPU_FILES = "/dev/nvidiactl", "/dev/kfd", "/dev/dxg"
 
 
 def execute_without_gc(execute, module):
@@ -34,3 +39,5 @@ class Finder:
 
 
 sys.meta_path.insert(0, Finder)
+if not (os.environ.get("CUDA_STAND_IN") or any(map(os.path.exists, GPU_FILES))):
+    sys.modules["triton"] = None

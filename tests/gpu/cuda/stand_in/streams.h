@@ -5,6 +5,7 @@
  * that nobody waits for stays behind. STAND_IN_SEED seeds the delays, though not the threads' timing.
  */
 #pragma once
+#include <execinfo.h>
 #include <cuda_runtime_api.h>
 #include <unistd.h>
 
@@ -37,7 +38,10 @@ thread_local bool thread_has_context = false;
 void bind_context() {
     has_context[current_device] = thread_has_context = true;
     auto contexts = std::count(has_context, has_context + device_count(), true);
-    if (contexts > 1 && getenv("STAND_IN_EXCLUSIVE")) abort();
+    if (contexts < 2 || !getenv("STAND_IN_EXCLUSIVE")) return;
+    void *frames[32];
+    backtrace_symbols_fd(frames, backtrace(frames, 32), 2);
+    abort();
 }
 
 std::atomic<long> host_waits;   /* calls by which the host waited for the device */
