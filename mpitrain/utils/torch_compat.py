@@ -340,6 +340,8 @@ def nccl_group(store: Any, rank: int, size: int, seconds: float, device: torch.d
     nccl = torch.distributed.ProcessGroupNCCL
     options = nccl.Options()
     options._timeout = timedelta(seconds=seconds)
+    if hasattr(options, "lazy_init"):  # or torch 2.16 connects at once, on a GPU that it guesses
+        options.lazy_init = True
     return _group_of(nccl(store, rank, size, options), store, device, "NCCL")
 
 
@@ -400,7 +402,7 @@ def _group_of(backend: Any, store: Any, device: torch.device, name: str) -> Any:
     group = ProcessGroup(store, backend.rank(), backend.size())
     kind = getattr(ProcessGroup.BackendType, name)
     group._set_default_backend(kind)
-    if device.index is not None:  # or torch 2.16 takes the GPU that has the number of the rank
+    if device.index is not None:
         group.bound_device_id = device
     group._register_backend(torch.device(device.type), kind, backend)
     return group

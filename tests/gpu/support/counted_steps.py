@@ -10,6 +10,7 @@ STEPS = 10  # in rounds of two, they include two replica checks, and that for eq
 def with_batch_norm(device):
     net = model(width=64)
     net.insert(1, torch.nn.BatchNorm1d(64))
+    net[0].bias = None  # it would get no gradient, and a round waits if a parameter has not moved
     net.to(device)
     net.means = net[1].running_mean[:2]  # a view looks like a graph that needs the buffer
     return net
