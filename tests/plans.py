@@ -122,7 +122,7 @@ CI = [  # after `make check` and TEST
             Suite("slurm", "waits and not (rare or only_old_slurm)"),  # on a cluster of its own
             Suite("pure", f"{LONG} and waits"),
         ],
-        seconds=1400,
+        seconds=1340,
     ),
     Stage(  # one at a time: a rank polls while its peer waits for a core
         Suite("2", f"{LONG} and not (fsdp or many_ranks)"),

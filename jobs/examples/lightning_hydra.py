@@ -12,8 +12,10 @@ from omegaconf import DictConfig, OmegaConf
 from devices import choose_device
 from lightning_module import Module
 
+CLASSES = ["lightning.*", "mpitrain.lightning.*"]  # that the configuration may create
 
-@hydra.main(config_path=".", config_name="lightning_hydra", version_base="1.3")
+
+@hydra.main(config_path=".", config_name="lightning_hydra", execution_whitelist=CLASSES)
 def main(config: DictConfig) -> None:
     accelerator = config.trainer.accelerator or choose_device().type
     trainer = hydra.utils.instantiate(config.trainer, accelerator=accelerator, _convert_="all")

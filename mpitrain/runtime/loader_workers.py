@@ -1,7 +1,7 @@
 """Prepares a launched rank for worker processes, such as those of a DataLoader.
 
-Python starts them from a forkserver. They receive their arguments as a pickle; functions and classes
-that have no importable name, such as lambdas, are sent by value with cloudpickle.
+Python starts them from a forkserver. They receive their arguments as a pickle; functions and
+classes that have no importable name, such as lambdas, are sent by value with cloudpickle.
 """
 
 import importlib

@@ -166,7 +166,7 @@ def _like(x, device):
 
 
 def _try_on(value, func, args, kwargs):
-    """Fill the operands with `value`. Meta kernels would import much, and may choose other strides."""
+    """Use operands of `value`. Meta kernels would import much, and may choose other strides."""
     args, kwargs = tree_map_only(torch.Tensor, lambda x: _like(x, CPU).fill_(value), (args, kwargs))
     operands = [x for x in tree_leaves((args, kwargs)) if isinstance(x, torch.Tensor)]
     forms = list(map(_form, operands))

@@ -1,5 +1,7 @@
 """A program in the manner of lightning-hydra-template: its YAML file creates every object."""
 
+from functools import partial
+
 import hydra
 import lightning
 from torch.utils.data import DataLoader, Subset
@@ -52,11 +54,17 @@ class Module(lightning.LightningModule):
         return {"optimizer": optimizer, "lr_scheduler": schedule}
 
 
-@hydra.main(config_path="PORTED", config_name="hydra_template", version_base="1.3")
+CLASSES = ["torch.*", "lightning.*", "mpitrain.*"]
+
+
+@hydra.main(config_path="PORTED", config_name="hydra_template", execution_whitelist=CLASSES)
 def main(config):
     global trainer
     lightning.seed_everything(0, workers=True)
-    module = Module(**hydra.utils.instantiate(config.model))
+    parts = dict(hydra.utils.instantiate(config.model))
+    for name in "optimizer", "scheduler":  # Lightning drops Hydra's partials, which do not pickle
+        parts[name] = partial(parts[name].func, **parts[name].keywords)
+    module = Module(**parts)
     data = Data(config.batch_size)
     trainer = hydra.utils.instantiate(config.trainer, _convert_="all")
     trainer.fit(module, datamodule=data, ckpt_path=config.ckpt_path, weights_only=False)
