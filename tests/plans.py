@@ -122,7 +122,7 @@ CI = [  # after `make check` and TEST
             Suite("slurm", "waits and not (rare or only_old_slurm)"),  # on a cluster of its own
             Suite("pure", f"{LONG} and waits"),
         ],
-        seconds=1340,
+        seconds=1400,
     ),
     Stage(  # one at a time: a rank polls while its peer waits for a core
         Suite("2", f"{LONG} and not (fsdp or many_ranks)"),
@@ -150,7 +150,6 @@ CI = [  # after `make check` and TEST
         Suite("triton"),
         Suite("gpu-2", OVER_MPI, variable=AWARE_MPI),
         Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
-        seconds=1300,  # and what the others have left
     ),
 ]
 

@@ -6,6 +6,7 @@
 
 A suite fails if a test fails, if it or its stage does not end in time, or if no test passes. Its
 output and its JUnit report, with every duration and the reason for each skip, are in build/tests/.
+TEST_SECONDS limits the whole run.
 """
 
 import contextlib
@@ -33,12 +34,12 @@ def main(arguments):
     for name in names:
         if name not in known:
             sys.exit(f"unknown suite {name!r}: choose one of {', '.join(known)}")
-    runs = []
+    runs, end = [], time.monotonic() + float(os.environ.pop("TEST_SECONDS", "inf"))
     for name in names:
         deadline = 0
         for stage in plans.PLANS.get(name, [plans.Stage(plans.Suite(name))]):
             deadline = max(deadline, time.monotonic()) + stage.seconds
-            runs += run_stage(stage, deadline, options, quiet=name in plans.PLANS)
+            runs += run_stage(stage, min(deadline, end), options, quiet=name in plans.PLANS)
     print_slowest("suites", [(run.seconds, str(run.suite)) for run in runs])
     print_slowest("tests", [duration for run in runs for duration in run.durations])
     for run in runs:
@@ -75,7 +76,7 @@ def run_stage(stage, deadline, options, quiet):
         for run in running:
             run.stop()
     for run in running + waiting:
-        run.failures.append(f"its stage took more than {stage.seconds} s")
+        run.failures.append("its stage has run out of time")
         run.summarize()
     return runs
 

@@ -63,14 +63,6 @@ def test_few_keeps_each_setting_that_the_guide_recommends_in_ci(tmp_path, monkey
     assert re.findall(r"::test\[(.*)\]", rare) == ["options2"]
 
 
-def test_the_time_limits_of_ci_leave_time_for_its_summary():
-    steps = re.findall(r"(?m)^step (\d+) (.*)", (plans.ROOT / ".ci" / "run").read_text())
-    limits = {command: int(seconds) for seconds, command in steps}
-    assert sum(seconds + 10 for seconds in limits.values()) < 88 * 60  # 10 s until SIGKILL
-    stages = sum(stage.seconds + 36 for stage in plans.CI)  # 36 s to stop its suites
-    assert stages <= limits[".venv/bin/python tests/run.py ci"]
-
-
 def test_the_hosted_workflow_leaves_out_only_the_suites_that_need_a_debian_machine():
     workflow = (plans.ROOT / ".github" / "workflows" / "ci.yml").read_text()
     jobs = re.search(r"plan: \[(.*)\]", workflow)[1].split(", ")
@@ -151,8 +143,15 @@ def test_after_its_time_limit_a_stage_fails_and_the_next_runs(script_suites, mon
     monkeypatch.setitem(plans.PLANS, "mine", stages)
     assert run.main(["mine"]) == 1
     output = capfd.readouterr().out
-    assert output.count("its stage took more than 1 s") == 2 and "=== 1 passed, 2 failed" in output
+    assert output.count("has run out of time") == 2 and "=== 1 passed, 2 failed" in output
     assert re.search(r"the slowest suites\n +[\d.]+ s  hangs\n", output)
+
+
+def test_the_limit_of_the_whole_run_ends_a_stage_without_one(script_suites, monkeypatch, capfd):
+    monkeypatch.setitem(plans.PLANS, "mine", [plans.Stage(*script_suites(1, slow="sleep 5"))])
+    monkeypatch.setenv("TEST_SECONDS", "0.2")
+    assert run.main(["mine"]) == 1
+    assert "has run out of time" in capfd.readouterr().out
 
 
 def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
