@@ -23,6 +23,7 @@ from mpitrain.checkpoint.storage.directory import Directory  # noqa: E402
 from mpitrain.checkpoint.storage.prune import Pruner  # noqa: E402
 from mpitrain.checkpoint.writing import exchange, writer  # noqa: E402
 from mpitrain.checkpoint.writing.job import Job  # noqa: E402
+from mpitrain.utils import memfile  # noqa: E402
 
 BLOCK = 256
 open_direct = files.open_direct  # memory has none: there it is the same way with a plain descriptor
@@ -69,7 +70,7 @@ def job_of(case):
 
 def memory_of(job):
     """Return a descriptor of memory with the bytes of this rank's Spans: all equal to the step."""
-    memory = os.memfd_create("state")
+    memory = memfile.create("state")
     os.write(memory, bytes([job.step]) * job.memory()[1])
     return memory
 

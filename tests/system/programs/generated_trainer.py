@@ -28,6 +28,10 @@ SCHEDULERS = {
 }
 
 
+def as_dict(pair):
+    return {"x": pair[0], "labels": pair[1]}
+
+
 class Model(torch.nn.Module):
     def __init__(self, draw):
         super().__init__()
@@ -102,7 +106,7 @@ def make_arguments(draw, directory, metric, choice):
 
 def start(draw, directory, stop_at=None, save_at=()):
     choice, metric = random.Random(draw.seed).choice, "loss"
-    data, held_out = make_data(draw, lambda pair: {"x": pair[0], "labels": pair[1]})
+    data, held_out = make_data(draw, as_dict)
     if choice([True, False, False]):
         held_out, metric = {"a": held_out, "b": held_out[::2]}, choice(["a_loss", "b_loss"])
     args, model = make_arguments(draw, directory, metric, choice), Model(draw)
