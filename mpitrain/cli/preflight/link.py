@@ -25,4 +25,6 @@ def exchange(mpi, peer, first, seconds):
         late = time.perf_counter() > end
         if mpi.sendrecv(late, peer, source=peer) or late:  # both ends leave after the same try
             break
-    return 2 * MESSAGE / best
+    # Only the first end has seen both messages arrive: a send returns once a buffer holds the data.
+    theirs = mpi.sendrecv(best, peer, source=peer)
+    return 2 * MESSAGE / (best if first else theirs)
