@@ -364,6 +364,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 guard = None if "unwritten_chunks" in self._allowed else guards[index]
                 arrays = read(datasets[index], layout.shapes[index], own, self.paths[number], guard)
                 column += [(array, layout.encodings[index]) for array in arrays]
+        return self._decode_columns(columns)
+
+    def _decode_columns(self, columns: list[list[Any]]) -> Iterator[list[Any]]:
+        """Yield for each key the decoded arrays of its (stored array, encoding) pairs."""
         for key, column in zip(self.keys, columns, strict=True):
             if (dtype := self._decoded_dtypes.get(key)) is not None:
                 has_nan = dtype.kind == "f"

@@ -157,19 +157,24 @@ def _read_piece(dataset: h5py.Dataset, rows: list[int], path: str, whole: bool =
             return dataset[...][None]
         return dataset[start:stop] if stop - start == len(rows) else dataset[rows]
     except OSError as error:
-        cause = f"{error}; is the file damaged?"
-        if missing := _missing_filters(dataset):
-            cause = (
-                f"h5py lacks the compression filter {', '.join(missing)}; install hdf5plugin and "
-                "put `import hdf5plugin` at the top of the program"
-            )
-            if any(name.split()[0] == LZO_FILTER for name in missing):
-                cause = "h5py lacks LZO; convert with PyTables: `ptrepack --complevel 1 OLD NEW`"
-            elif "hdf5plugin" in sys.modules:
-                cause = f"h5py and hdf5plugin lack the filter {missing[0]}; set HDF5_PLUGIN_PATH"
-        where = f"{dataset.name.lstrip('/')}[{start}:{stop}] in {dataset.file.filename!r}"
-        where += f", read for {path!r}" * (path != dataset.file.filename)  # a copy or a link
-        raise OSError(f"{where}: {cause}") from error
+        raise explain_read_error(error, dataset, f"{start}:{stop}", path) from error
+
+
+def explain_read_error(error: OSError, dataset: h5py.Dataset, selection: str, path: str) -> OSError:
+    """Return an error that names the file, the `selection` that was read, and the likely cause."""
+    cause = f"{error}; is the file damaged?"
+    if missing := _missing_filters(dataset):
+        cause = (
+            f"h5py lacks the compression filter {', '.join(missing)}; install hdf5plugin and "
+            "put `import hdf5plugin` at the top of the program"
+        )
+        if any(name.split()[0] == LZO_FILTER for name in missing):
+            cause = "h5py lacks LZO; convert with PyTables: `ptrepack --complevel 1 OLD NEW`"
+        elif "hdf5plugin" in sys.modules:
+            cause = f"h5py and hdf5plugin lack the filter {missing[0]}; set HDF5_PLUGIN_PATH"
+    where = f"{dataset.name.lstrip('/')}[{selection}] in {dataset.file.filename!r}"
+    where += f", read for {path!r}" * (path != dataset.file.filename)  # a copy or a link
+    return OSError(f"{where}: {cause}")
 
 
 def _open(path: str) -> h5py.File:
