@@ -1,4 +1,4 @@
-"""HDF5Dataset: a map-style torch dataset over the first axis of arrays in HDF5 files."""
+"""HDF5Dataset: a map-style torch dataset over the rows or time steps of arrays in HDF5 files."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import numpy
 import torch
 
 from mpitrain.comm import ranks
-from mpitrain.data import hdf5_times, staging
+from mpitrain.data import hdf5_times, hdf5_trajectories, staging
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, Encoding
 from mpitrain.data.hdf5_comparison import Comparison
 from mpitrain.data.hdf5_files import OPEN_FILES, FileLayout, OpenFile, open_file, probe, read
@@ -48,6 +48,7 @@ class ScanOptions(NamedTuple):
     stage: bool  # whether to find the file's `staging.Source`
     decode: bool  # whether to search its integers for missing values
     check_times: bool  # whether to read the ends of its coordinate
+    wants_steps: tuple[bool, ...]  # see `open_file`
 
 
 class ScannedFile(NamedTuple):
@@ -93,12 +94,17 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         window: Offsets such as `(0, 6)`. A sample then holds the rows `t + offset` of each key,
             along a new first axis. There is one for each row `t` for which all of them exist.
             Offsets may be negative, repeated or unsorted. With `sample_per_file`, a file is a row.
-        across_files: Whether a window may continue in the next file.
+        window_axis: 1 for arrays of shape (trajectory, time, ...). A sample then holds the steps
+            `t + offset` of one trajectory. Files may differ in their numbers of trajectories and
+            steps. A key with only one axis gives the value of the trajectory. If a key with more
+            axes has no time axis, give a list with 1 or None for each key, such as `[1, None]`.
+        across_files: Whether a window along the first axis may continue in the next file.
 
     Attributes:
         paths: The absolute paths of the files.
         chunks: `(samples, samples per chunk)` of each file, for `Sampler(chunks=...)`. They are
-            those of the key with the largest samples.
+            those of the key with the largest samples. A window counts for the chunk in which it
+            begins.
 
     Raises:
         UsageError: A file cannot be opened, is being written, lacks a key or a source, or differs
@@ -125,6 +131,11 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         be cast". `keep_integers=False`, or a `transform` to one dtype, prevents that. In
         integers without an attribute such as `_FillValue`, netCDF's default fill value is refused.
         `allow("unwritten_chunks")` keeps it as a number.
+
+    Trajectories:
+        With `window_axis=1`, the samples are ordered by file, then by trajectory, then by `t`. A
+        trajectory that is shorter than the window gives none. Only the steps of a window are read.
+        No time coordinate is checked, because no window joins two files.
 
     Checks of the files:
         Files are refused if they differ in sample shape, pandas columns, opaque tags, the names or
@@ -170,6 +181,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
     _wants_raw = _sample_per_file = _refuses_marks = False
     _wants_pad = True
     _row_offsets: tuple[int, ...] = ()  # of a window, from its first row
+    _wants_steps: tuple[bool, ...] = ()  # see `open_file`; empty unless rows are trajectories
     _decoded_dtypes: Mapping[str, numpy.dtype[Any]] = {}  # by key
     _allowed: frozenset[str] = frozenset()  # by the rank, for workers that do not inherit that
 
@@ -186,6 +198,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         pad: bool | None = None,
         sample_per_file: bool = False,
         window: Iterable[int] | None = None,
+        window_axis: int | Sequence[int | None] = 0,
         across_files: bool = True,
     ) -> None:
         self._owner = object()  # identifies this dataset's files in OPEN_FILES
@@ -197,6 +210,10 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         self._sample_per_file = bool(sample_per_file)
         self._row_offsets, span = _parse_window(window)
         self.keys = (keys,) if isinstance(keys, str) else tuple(keys)
+        self._wants_steps = hdf5_trajectories.parse_window_axis(window_axis, self.keys)
+        if self._wants_steps:
+            _check_trajectory_options(window_axis, window, sample_per_file)
+            across_files = False
         self.transform = transform
         self._single = isinstance(keys, str)
         directory = None if stage is None else staging.check_directory(stage)
@@ -211,6 +228,7 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             stage=directory is not None,
             decode=bool(decode),
             check_times=windows_join_files,
+            wants_steps=self._wants_steps,
         )
         self.paths, files = _scan(_as_list(paths), comm, options)
         self._layouts = [file.layout for file in files]
@@ -219,15 +237,20 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         self._comparison.add({path: layout for path, layout in layouts if layout}, self._refuse)
         self._decoded_dtypes = dict(self._comparison.dtypes)
 
-        # Number the rows and the samples. A file without a layout is one sample.
-        rows = [(each.length, each.chunk_length) if each else (1, 1) for each in self._layouts]
-        self._row_starts = [0, *accumulate(length for length, _ in rows)]
-        self.chunks = _count_windows(rows, span, across_files)
-        self._starts = [0, *accumulate(count for count, _ in self.chunks)]
-
+        self._number_samples(span, across_files)
         if windows_join_files:
             self._check_times()
         self._copies = _stage(files, directory, comm)
+
+    def _number_samples(self, span: int, across_files: bool) -> None:
+        """Number the rows and the samples. A file without a layout is one sample."""
+        rows = [(each.length, each.chunk_length) if each else (1, 1) for each in self._layouts]
+        self._row_starts = [0, *accumulate(length for length, _ in rows)]
+        if self._wants_steps:
+            self.chunks = hdf5_trajectories.count_windows([*filter(None, self._layouts)], span)
+        else:
+            self.chunks = _count_windows(rows, span, across_files)
+        self._starts = [0, *accumulate(count for count, _ in self.chunks)]
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_allowed": self._find_allowed()}
@@ -332,7 +355,9 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
 
     def _read(self, indices: list[int]) -> Iterator[tuple[Any, ...]]:
         """Return the samples of sorted `indices`."""
-        if self._row_offsets:
+        if self._wants_steps:
+            columns = self._read_trajectories(indices)
+        elif self._row_offsets:
             columns = self._join_rows(indices)
         else:
             columns = self._read_columns(indices, self._starts)
@@ -341,6 +366,22 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
             for key, arrays in zip(self.keys, columns, strict=True)
         ]
         return zip(*values, strict=True)
+
+    def _read_trajectories(self, indices: list[int]) -> Iterator[list[Any]]:
+        """Yield for each key the decoded arrays that together hold windows of trajectories."""
+        columns: list[list[Any]] = [[] for _ in self.keys]
+        check_chunks = "unwritten_chunks" not in self._allowed
+        for number, group in groupby(indices, lambda index: bisect_right(self._starts, index) - 1):
+            first_index = self._starts[number]
+            trajectories = self._row_starts[number + 1] - self._row_starts[number]
+            per_trajectory = (self._starts[number + 1] - first_index) // trajectories
+            starts = [divmod(index - first_index, per_trajectory) for index in group]
+            file = OPEN_FILES.get(self._owner, number, self._open)
+            path = self.paths[number]
+            reader = hdf5_trajectories.WindowReader(file, path, self._row_offsets, check_chunks)
+            for index, arrays in enumerate(reader.read(starts)):
+                columns[index] += [(array, file.layout.encodings[index]) for array in arrays]
+        return self._decode_columns(columns)
 
     def _join_rows(self, indices: list[int]) -> Iterator[list[Any]]:
         """Yield for each key one array per sample. A row of several windows is read once."""
@@ -421,6 +462,11 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
                 f"{expected.length} samples of {expected.types}, and has {found.length} of "
                 f"{found.types}"
             )
+        if found.steps < expected.steps:
+            raise OSError(
+                f"{self.paths[number]!r} changed after the dataset was created: its trajectories "
+                f"had {expected.steps} steps, and have {found.steps}"
+            )
         if any(map(operator.ne, expected.describe_values(), found.describe_values())):
             raise OSError(
                 f"the units, packing, fill values or enums of {self.paths[number]!r} changed "
@@ -433,7 +479,8 @@ class HDF5Dataset(torch.utils.data.Dataset[Any]):
         return file
 
     def _open_copy_or_source(self, number: int) -> OpenFile:
-        options = self.keys, CACHE_NBYTES // len(self.paths), self._sample_per_file, self._wants_pad
+        cache_nbytes = CACHE_NBYTES // len(self.paths)
+        options = self.keys, cache_nbytes, self._sample_per_file, self._wants_pad, self._wants_steps
         if (copy := self._copies[number]) and copy.is_complete():
             with contextlib.suppress(UsageError):  # another job may remove it at any time
                 if (file := open_file(str(copy.path), *options)).layout.self_contained:
@@ -459,6 +506,20 @@ def _check_arguments(keys: object, transform: object, **flags: object) -> None:
     for option, value in flags.items():
         if not isinstance(value, bool | None):
             raise UsageError(f"{option}={value!r:.80}: give True or False")
+
+
+def _check_trajectory_options(window_axis: object, window: object, sample_per_file: bool) -> None:
+    """Raise UsageError for options that do not go with windows along the second axis."""
+    if window is None:
+        raise UsageError(
+            f"window_axis={window_axis!r:.80} needs a window; give offsets such as "
+            "window=range(4), or window=[0] for single steps"
+        )
+    if sample_per_file:
+        raise UsageError(
+            f"window_axis={window_axis!r:.80} does not go with sample_per_file=True; if each file "
+            "is one trajectory of (time, ...), leave out both and pass across_files=False"
+        )
 
 
 def _parse_window(window: Iterable[int] | None) -> tuple[tuple[int, ...], int]:
@@ -557,11 +618,11 @@ def _scan(
 
 def _check_same_arguments(comm: Group, names: list[str], options: ScanOptions) -> None:
     """Raise UsageError on all ranks unless they scan the same files. Collective."""
-    arguments = names, options.keys, options.sample_per_file, options.stage
+    arguments = names, options.keys, options.sample_per_file, options.stage, options.wants_steps
     if others := differing_ranks(_gather(comm, lambda: exact_digest(arguments))):
         raise UsageError(
-            f"rank {others[0]} has other paths or keys than rank 0, or only one of them has stage "
-            "or sample_per_file; pass the same on all ranks, or leave out comm"
+            f"rank {others[0]} has other paths, keys or window_axis than rank 0, or only one of "
+            "them has stage or sample_per_file; pass the same on all ranks, or leave out comm"
         )
 
 
@@ -589,7 +650,9 @@ def _select_files(paths: list[str], sample_per_file: bool) -> dict[str, int]:
 
 
 def _read_layout(path: str, probe_nbytes: int, options: ScanOptions) -> FileLayout:
-    file = open_file(path, options.keys, 0, options.sample_per_file, options.pad)
+    file = open_file(
+        path, options.keys, 0, options.sample_per_file, options.pad, options.wants_steps
+    )
     layout = probe(file, probe_nbytes) if options.decode else file.layout
     if options.check_times:
         for dataset in file.datasets:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy
 
 from mpitrain.data.hdf5_attributes import DECODE_ADVICE, MASKING, PACKING, Encoding
-from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, FileLayout
+from mpitrain.data.hdf5_files import MAX_CACHE_NBYTES, FileLayout, describe_row
 from mpitrain.data.units import parse_units
 from mpitrain.errors import UsageError
 from mpitrain.utils.user_code import warn
@@ -101,7 +101,8 @@ class Comparison:
     def _check_type(self, key: str, path: str, layout: FileLayout, index: int) -> None:
         text = layout.types[index]
         is_decoded = self._decode and layout.encodings[index] is not None
-        kind = layout.shapes[index][1:] if is_decoded else text  # decoding unifies the dtypes
+        shape = describe_row(layout.shapes[index], layout.key_has_steps(index))
+        kind = shape if is_decoded else text  # decoding unifies the dtypes
         if found := self._differs(key, path, "type", kind, text):
             raise UsageError(f"samples of {key!r} are {found}; convert a file, or {SEPARATE}")
         columns = layout.columns[index]

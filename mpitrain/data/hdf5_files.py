@@ -14,7 +14,7 @@ import math
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import compress, islice
 from threading import RLock
 from typing import Any, NamedTuple
 
@@ -61,6 +61,13 @@ class FileLayout(NamedTuple):
     meanings: tuple[dict[str, object], ...] = ()  # for each key: see `_find_meanings`
     ends: Ends | None = None  # of the coordinate; only read if windows join files
     stored_shapes: tuple[tuple[int, ...], ...] = ()  # `shapes` without netCDF's padding
+    # Only for windows along the second axis. `length` and `chunk_length` then count trajectories.
+    has_steps: tuple[bool, ...] = ()  # for each key, whether its second axis is time
+    steps: int = 0  # of each trajectory
+    chunk_steps: int = 1  # steps per chunk, of the key with the largest steps
+
+    def key_has_steps(self, index: int) -> bool:
+        return bool(self.has_steps) and self.has_steps[index]
 
     def describe_values(self) -> list[object]:
         """Return what gives the values their meaning; from an older pickle, only its beginning."""
@@ -90,24 +97,40 @@ class OpenFile(NamedTuple):
 
 
 def open_file(
-    path: str, keys: Sequence[str], cache_nbytes: int, whole: bool, pad: bool = True
+    path: str,
+    keys: Sequence[str],
+    cache_nbytes: int,
+    whole: bool,
+    pad: bool = True,
+    wants_steps: tuple[bool, ...] = (),
 ) -> OpenFile:
     """Open the datasets `keys` of a file; raise UsageError unless they hold samples.
 
     Each gets a chunk cache of `cache_nbytes`, or more if one sample's chunks need it. With
     `whole`, the file is one sample: its FileLayout gives each dataset a first axis of length 1.
+    `wants_steps` says for each key whether its second axis, if it has one, is time.
     """
     file = _open(path)
     try:
-        layout, caches = _inspect(file, keys, cache_nbytes, whole, pad)
+        layout, caches = _inspect(file, keys, cache_nbytes, whole, pad, wants_steps)
         datasets = [_with_cache(file, *pair) for pair in zip(keys, caches, strict=True)]
-        guards = [storage.ChunkGuard.of(dataset) for dataset in datasets]
+        guards = [
+            storage.ChunkGuard.of(dataset, layout.key_has_steps(index))
+            for index, dataset in enumerate(datasets)
+        ]
         return OpenFile(datasets, layout, sum(cache.nbytes for cache in caches), guards)
     except BaseException as error:
         file.close()  # or the traceback would keep it open
         if isinstance(error, OSError | KeyError | RuntimeError | TypeError):
             raise UsageError(f"cannot read {path!r}: {error}") from error
         raise
+
+
+def describe_row(shape: tuple[int, ...], has_steps: bool) -> str:
+    """Return the shape of an array's rows, as far as all files must agree in it."""
+    if has_steps:
+        return f"({', '.join(['steps', *map(str, shape[2:])])})"
+    return str(shape[1:])
 
 
 def read(
@@ -211,7 +234,12 @@ def _open_failure(path: str, error: OSError) -> str:
 
 
 def _inspect(
-    file: h5py.File, keys: Sequence[str], cache_nbytes: int, whole: bool, pad: bool
+    file: h5py.File,
+    keys: Sequence[str],
+    cache_nbytes: int,
+    whole: bool,
+    pad: bool,
+    wants_steps: tuple[bool, ...],
 ) -> tuple[FileLayout, list[ChunkCache]]:
     """Return the layout of a file, and the size of each key's chunk cache."""
     gaps = list(storage.check_closed(file))
@@ -223,6 +251,9 @@ def _inspect(
     lengths = {key: shape[0] for key, shape in zip(keys, shapes, strict=True)}
     if len(set(lengths.values())) > 1:
         raise _refusal(file, f"the keys differ in length along the first axis, {lengths}")
+    has_steps = [False] * len(keys)
+    if wants_steps:
+        has_steps = [wants_steps[index] and len(shape) > 1 for index, shape in enumerate(shapes)]
 
     # The values may lie in other files: behind a link, in virtual sources or in external storage.
     linked_files = [dataset.file for dataset in datasets if dataset.id.fileno != file.id.fileno]
@@ -233,11 +264,12 @@ def _inspect(
     uses_other_files = linked_files or has_virtual or any(dataset.external for dataset in datasets)
 
     type_names = [_type_name(dataset.dtype) for dataset in datasets]
+    row_shapes = map(describe_row, shapes, has_steps)
     layout = FileLayout(
         length=shapes[0][0],
         chunk_length=1 if whole else _find_chunk_length(stored),
-        types=tuple(f"{name} {shape[1:]}" for name, shape in zip(type_names, shapes, strict=True)),
-        cacheable=whole or all(map(_sample_fits_cache, stored)),
+        types=tuple(f"{name} {shape}" for name, shape in zip(type_names, row_shapes, strict=True)),
+        cacheable=whole or all(map(_sample_fits_cache, stored, has_steps)),
         self_contained=not uses_other_files and file.mode == "r",
         encodings=tuple(find_encoding(*pair) for pair in with_attributes),
         gaps=tuple({gap.case: gap for gap in reversed(gaps)}.values()),
@@ -247,9 +279,32 @@ def _inspect(
         stored_shapes=_find_shapes(datasets, whole=whole, pad=False),
         meanings=tuple(dict(_find_meanings(dataset.id.get_type())) for dataset in datasets),
     )
+    if wants_steps:
+        layout = _add_steps(file, keys, layout._replace(has_steps=tuple(has_steps)), stored)
     if has_virtual:
         cache_nbytes = 0  # HDF5 gives each source a cache of this size
-    return layout, [_cache_size(dataset, cache_nbytes, whole) for dataset in stored]
+    pairs = zip(stored, has_steps, strict=True)
+    return layout, [_cache_size(dataset, cache_nbytes, whole, steps) for dataset, steps in pairs]
+
+
+def _add_steps(
+    file: h5py.File, keys: Sequence[str], layout: FileLayout, stored: list[h5py.Dataset]
+) -> FileLayout:
+    """Return the layout with the length and the chunks of the time axis."""
+    shapes = compress(zip(keys, layout.shapes, strict=True), layout.has_steps)
+    steps = {key: shape[1] for key, shape in shapes}
+    if not steps:
+        raise _refusal(file, "window_axis needs a key of shape (trajectory, time, ...); add one")
+    if len(set(steps.values())) > 1:
+        raise _refusal(
+            file,
+            f"the keys differ in length along the second axis, {steps}; give window_axis as a "
+            "list, with 1 for each key that has a time axis and None for each other key",
+        )
+    datasets = compress(stored, layout.has_steps)
+    largest = max(datasets, key=lambda each: math.prod(each.shape[2:]) * each.dtype.itemsize)
+    chunks = largest.chunks or (1, 1)
+    return layout._replace(steps=max(steps.values()), chunk_length=chunks[0], chunk_steps=chunks[1])
 
 
 def _find_shapes(
@@ -269,8 +324,8 @@ def _find_chunk_length(datasets: list[h5py.Dataset]) -> int:
     return largest.chunks[0] if largest.chunks else 1
 
 
-def _sample_fits_cache(dataset: h5py.Dataset) -> bool:
-    count, chunk_nbytes = _chunks_of_sample(dataset)
+def _sample_fits_cache(dataset: h5py.Dataset, has_steps: bool) -> bool:
+    count, chunk_nbytes = _chunks_of_sample(dataset, has_steps)
     return count * chunk_nbytes <= MAX_CACHE_NBYTES
 
 
@@ -399,22 +454,25 @@ def _missing_filters(dataset: h5py.Dataset) -> list[str]:
     ]
 
 
-def _chunks_of_sample(dataset: h5py.Dataset) -> tuple[int, int]:
-    """Return how many chunks are read whole to get one sample, and the bytes of each."""
+def _chunks_of_sample(dataset: h5py.Dataset, has_steps: bool) -> tuple[int, int]:
+    """Return how many chunks are read whole to get one sample or step, and the bytes of each."""
     if not (chunks := dataset.chunks):
         return 0, 0
-    if chunks[1:] == dataset.shape[1:] and not dataset.id.get_create_plist().get_nfilters():
+    inner = slice(2 if has_steps else 1, None)
+    if chunks[inner] == dataset.shape[inner] and not dataset.id.get_create_plist().get_nfilters():
         return 0, 0  # without a cache, HDF5 reads only the sample's bytes
     count = math.prod(
-        -(-size // chunk) for size, chunk in zip(dataset.shape[1:], chunks[1:], strict=True)
+        -(-size // chunk) for size, chunk in zip(dataset.shape[inner], chunks[inner], strict=True)
     )
     itemsize = 16 if dataset.dtype.kind == "O" else dataset.dtype.itemsize  # a heap address
     return count, math.prod(chunks) * itemsize
 
 
-def _cache_size(dataset: h5py.Dataset, wanted_nbytes: int, whole: bool) -> ChunkCache:
-    """Return the size of a cache that holds at least one sample's chunks."""
-    count, chunk_nbytes = _chunks_of_sample(dataset)
+def _cache_size(
+    dataset: h5py.Dataset, wanted_nbytes: int, whole: bool, has_steps: bool
+) -> ChunkCache:
+    """Return the size of a cache that holds at least the chunks of one sample or step."""
+    count, chunk_nbytes = _chunks_of_sample(dataset, has_steps)
     if not count:
         return ChunkCache(slots=1, nbytes=0)
     if whole or count * chunk_nbytes > MAX_CACHE_NBYTES:
@@ -422,6 +480,8 @@ def _cache_size(dataset: h5py.Dataset, wanted_nbytes: int, whole: bool) -> Chunk
     # Twice the count covers compound types, whose chunks can be larger than numpy's itemsize says.
     count *= 2 if dataset.dtype.names else 1
     total = count * -(-len(dataset) // dataset.chunks[0])
+    if has_steps:
+        total *= -(-dataset.shape[1] // dataset.chunks[1])
     count = max(count, min(wanted_nbytes // chunk_nbytes, total, MAX_SPARE_CHUNKS))
     # HDF5's hash rounds the number of chunks along each axis up to a power of two.
     return ChunkCache(slots=(count << dataset.ndim) + 1, nbytes=count * chunk_nbytes)

@@ -78,48 +78,67 @@ class ChunkGuard:
     A *band* is all chunks that hold the same rows. Each is checked when it is first read. An
     unwritten chunk reads as zeros, so the file's index is searched only for a chunk whose part
     of a row is zero.
+
+    With `has_steps`, a row is one time step of one trajectory, so it has two indices.
     """
 
-    def __init__(self, dataset: h5py.Dataset) -> None:
+    def __init__(self, dataset: h5py.Dataset, has_steps: bool) -> None:
+        indexed_axes = 2 if has_steps else 1
         self._dataset = dataset
         self._chunks: tuple[int, ...] = dataset.chunks or ()
-        self._corners = tuple(slice(None, None, size) for size in self._chunks[1:])
-        self._starts = _chunk_starts(dataset)
+        self._row_chunks = self._chunks[indexed_axes:]
+        self._corners = tuple(slice(None, None, size) for size in self._row_chunks)
+        starts = _chunk_starts(dataset)
+        self._row_starts = starts[indexed_axes:]
         self._is_numeric = dataset.dtype.kind in "biufc"
-        self._has_whole_rows = all(len(axis) == 1 for axis in self._starts[1:])
+        self._has_whole_rows = all(len(axis) == 1 for axis in self._row_starts)
         self._has_filters = _has_filters(dataset)
-        self._is_sound = bytearray(len(self._starts[0]) if self._chunks else 0)  # by band
+        self._band_counts = [len(axis) for axis in starts[:indexed_axes]]
+        self._is_sound = bytearray(math.prod(self._band_counts))  # by band
 
     @classmethod
-    def of(cls, dataset: h5py.Dataset) -> ChunkGuard | None:
+    def of(cls, dataset: h5py.Dataset, has_steps: bool) -> ChunkGuard | None:
         """Return a guard, or None if the dataset is complete or is meant to be sparse."""
         if dataset.is_virtual or dataset.external or not dataset.size:
             return None
         if _is_countable(dataset) and _is_allocated(dataset) or has_fill_value(dataset):
             return None
-        return cls(dataset)
+        return cls(dataset, has_steps)
 
     def check(self, values: Any, start: int) -> None:
         """Check the `values` that were read from row `start` on."""
         if not self._chunks:
-            return refuse(
-                "unwritten_chunks",
-                f"{locate(self._dataset)} was never written, and reads as zeros; {SPARSE}",
-            )
+            return self._refuse_whole_array()
         height = self._chunks[0]
         for band in range(start // height, (start + len(values) - 1) // height + 1):
             if not self._is_sound[band]:
-                self._check_band(band * height, values[max(band * height - start, 0), ...])
+                self._check_band((band * height,), values[max(band * height - start, 0), ...])
                 self._is_sound[band] = True
+
+    def check_steps(self, values: Any, trajectory: int, steps: range) -> None:
+        """Check the `values` that were read from the `steps` of a trajectory."""
+        if not self._chunks:
+            return self._refuse_whole_array()
+        height, width = self._chunks[:2]
+        for place, step in enumerate(steps[: len(values)]):  # netCDF's padding is not stored
+            band = trajectory // height * self._band_counts[1] + step // width
+            if not self._is_sound[band]:
+                first_row = trajectory - trajectory % height, step - step % width
+                self._check_band(first_row, values[place, ...])
+                self._is_sound[band] = True
+
+    def _refuse_whole_array(self) -> None:
+        text = f"{locate(self._dataset)} was never written, and reads as zeros; {SPARSE}"
+        refuse("unwritten_chunks", text)
 
     @functools.cached_property
     def _has_index(self) -> bool:
         return _has_first_chunk(self._dataset) or self._dataset.id.get_storage_size() > 0
 
-    def _check_band(self, first_row: int, row: Any) -> None:
+    def _check_band(self, first_row: tuple[int, ...], row: Any) -> None:
         """Check the band that begins at `first_row`, and holds `row`."""
         for offsets in self._find_zero_parts(row):
-            corner = first_row, *offsets
+            corner = first_row + offsets
             if not (self._has_index and _has_chunk(self._dataset, corner, self._has_filters)):
                 refuse(
                     "unwritten_chunks",
@@ -133,11 +152,11 @@ class ChunkGuard:
             return [] if row.item(row.size // 2) or row.any() else [(0,) * row.ndim]
         if self._is_numeric and row[self._corners].all():
             return []
-        starts = itertools.product(*self._starts[1:])
+        starts = itertools.product(*self._row_starts)
         return [each for each in starts if not (self._is_numeric and self._part(row, each).any())]
 
     def _part(self, row: Any, starts: tuple[int, ...]) -> Any:
-        pairs = zip(starts, self._chunks[1:], strict=True)
+        pairs = zip(starts, self._row_chunks, strict=True)
         return row[tuple(slice(start, start + size) for start, size in pairs)]
 
 

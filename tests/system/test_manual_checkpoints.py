@@ -354,7 +354,7 @@ def test_windows_and_missing_integers_are_decoded(tmp_path, monkeypatch):
             file["t2m"].attrs["scale_factor"] = 0.5
             file["cloud_type"].attrs["_FillValue"] = numpy.int16(-1)
     names = {"mt": mt}
-    exec(fragment("data.md", "window"), names)
+    exec(fragment("data.md", "t2m"), names)
     assert (names["now"], names["later"]) == (0.0, 3.0)
     exec(fragment("data.md", "keep_integers"), names)
     assert names["dataset"][0].is_floating_point()
