@@ -23,7 +23,7 @@ from mpitrain.cli.compare.plots import Results
 from mpitrain.cli.compare.pool import RunCache, RunSpec, TrainingPool
 from mpitrain.cli.compare.rate_search import Rate, best_rates
 from mpitrain.cli.compare.tasks import TASKS, make_task
-from mpitrain.cli.compare.train import Run, train_ranks
+from mpitrain.cli.compare.train import TrainingResult, train_ranks
 from mpitrain.cli.compare.worth import dense_sizes, worth_of
 from mpitrain.cli.describe.step import sizes
 from mpitrain.cli.perfmodel import network
@@ -176,7 +176,7 @@ def run_spec(args: Namespace, size: int, method: str, steps: int, seed: int) -> 
     return spec | ({"slow": args.slow} if args.slow > 1 else {})
 
 
-def train(spec: RunSpec) -> Run:
+def train(spec: RunSpec) -> TrainingResult:
     ranks = spec["ranks"]
     method = parse_method(spec["method"])
     slow = spec.get("slow", 1.0)
@@ -210,7 +210,9 @@ def compare_at(size: int, pool: TrainingPool, args: Namespace) -> Results:
     return Results(runs=runs, seconds=seconds, timed=timed, references=references)
 
 
-def _get_runs(pool: TrainingPool, args: Namespace, size: int, name: str, steps: int) -> list[Run]:
+def _get_runs(
+    pool: TrainingPool, args: Namespace, size: int, name: str, steps: int
+) -> list[TrainingResult]:
     """Wait for one run per seed. `compare` has submitted those of `args.steps` steps."""
     specs = [run_spec(args, size, name, steps, seed) for seed in range(args.seeds)]
     if steps != args.steps:
@@ -235,7 +237,7 @@ def _print_header(size: int, pool: TrainingPool, args: Namespace) -> None:
 
 def _print_rows(
     size: int, pool: TrainingPool, args: Namespace, dense_losses: dict[int, float]
-) -> dict[str, list[Run]]:
+) -> dict[str, list[TrainingResult]]:
     """Print the row of each method as soon as its runs have finished; return those by method."""
     runs = {}
     first = next(iter(args.options))
@@ -261,7 +263,7 @@ def _print_legend(
         )
 
 
-def _remarks(size: int, args: Namespace, name: str, runs: list[Run]) -> Iterator[str]:
+def _remarks(size: int, args: Namespace, name: str, runs: list[TrainingResult]) -> Iterator[str]:
     """Yield what a reader must know to judge the row of the method `name`."""
     if args.warnings[name]:
         yield args.warnings[name]
@@ -277,7 +279,7 @@ def _remarks(size: int, args: Namespace, name: str, runs: list[Run]) -> Iterator
 
 
 def _train_to_first_loss(
-    size: int, pool: TrainingPool, args: Namespace, runs: dict[str, list[Run]]
+    size: int, pool: TrainingPool, args: Namespace, runs: dict[str, list[TrainingResult]]
 ) -> dict[str, time_to_loss.Reached]:
     """Find out, with longer runs if needed, when each method reaches the loss of the first."""
     first = next(iter(runs))
@@ -290,7 +292,11 @@ def _train_to_first_loss(
 
 
 def format_row(
-    name: str, runs: list[Run], baseline: list[Run], steps: int, dense_losses: dict[int, float]
+    name: str,
+    runs: list[TrainingResult],
+    baseline: list[TrainingResult],
+    steps: int,
+    dense_losses: dict[int, float],
 ) -> str:
     losses = [run.final_loss for run in runs]
     gap = mean(run.final_loss - other.final_loss for run, other in zip(runs, baseline, strict=True))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from mpitrain.cli.common.plotting import finish, pyplot
 from mpitrain.cli.compare.tables import RunsBySize, SecondsBySize
 from mpitrain.cli.compare.tasks import Task
-from mpitrain.cli.compare.train import Run
+from mpitrain.cli.compare.train import TrainingResult
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -29,10 +29,12 @@ Series = Mapping[str, Sequence[float]]  # by method
 class Results(NamedTuple):
     """The results for one number of ranks."""
 
-    runs: dict[str, list[Run]]  # by method
+    runs: dict[str, list[TrainingResult]]  # by method
     seconds: dict[str, list[float]]  # each method's step time, by link
-    timed: dict[str, list[Run]]  # plotted against time: the longer runs of --as-good, if any
-    references: dict[str, list[Run]]  # dense training and ALONE
+    timed: dict[
+        str, list[TrainingResult]
+    ]  # plotted against time: the longer runs of --as-good, if any
+    references: dict[str, list[TrainingResult]]  # dense training and ALONE
 
 
 class Panel(NamedTuple):
@@ -136,7 +138,7 @@ def spread(heights: Sequence[float]) -> list[float]:
     return [min(y, 1 - (len(heights) - i) * LABEL_GAP) for i, y in enumerate(raised, 1)]
 
 
-def smoothed_loss(runs: list[Run]) -> list[float]:
+def smoothed_loss(runs: list[TrainingResult]) -> list[float]:
     losses = [mean(step) for step in zip(*(run.losses for run in runs), strict=True)]
     return list(accumulate(losses, lambda average, loss: average + SMOOTHING * (loss - average)))
 
@@ -191,5 +193,5 @@ def score(value: float, baseline: float, is_share: bool) -> float:
     return round(min(1.0, max(-1.0, gain)), 3)
 
 
-def mean_accuracy(runs: Sequence[Run]) -> float:
+def mean_accuracy(runs: Sequence[TrainingResult]) -> float:
     return mean(nan if run.accuracy is None else run.accuracy for run in runs)

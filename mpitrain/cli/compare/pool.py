@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.cli.compare.train import Run
+from mpitrain.cli.compare.train import TrainingResult
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.runtime.progress import CLEAR, duration
@@ -31,7 +31,7 @@ class RunCache:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._runs: dict[str, Run] = {}
+        self._runs: dict[str, TrainingResult] = {}
         try:
             if path:
                 self._load(Path(path))
@@ -47,16 +47,16 @@ class RunCache:
                 raise PermissionError(None, f"{str(path.parent)!r} is not a writable folder")
             return
         *lines, tail = path.read_text().split("\n")
-        self._runs = {cache_key(spec): Run(*run) for spec, run in map(json.loads, lines)}
+        self._runs = {cache_key(spec): TrainingResult(*run) for spec, run in map(json.loads, lines)}
         if tail and not tail.startswith("[{"):
             raise ValueError(tail[:40])
         if tail:  # a line truncated by a full disk or a kill
             os.truncate(path, path.stat().st_size - len(tail))
 
-    def get(self, spec: RunSpec) -> Run | None:
+    def get(self, spec: RunSpec) -> TrainingResult | None:
         return self._runs.get(cache_key(spec))
 
-    def add(self, spec: RunSpec, run: Run) -> None:
+    def add(self, spec: RunSpec, run: TrainingResult) -> None:
         self._runs[cache_key(spec)] = run
         if self._path:
             with open(self._path, "a") as file:
@@ -66,10 +66,10 @@ class RunCache:
 class TrainingPool:
     """Calls `train` for runs that are not cached. An exception in its block kills the workers."""
 
-    def __init__(self, cache: RunCache, train: Callable[[RunSpec], Run]) -> None:
+    def __init__(self, cache: RunCache, train: Callable[[RunSpec], TrainingResult]) -> None:
         self._cache, self._train = cache, train
         self._workers: ProcessPoolExecutor | None = None
-        self._futures: dict[str, Future[Run]] = {}
+        self._futures: dict[str, Future[TrainingResult]] = {}
         self._total = self._done = 0  # ranks x steps
         self._started = self._last_shown = time.monotonic()
         self._terminal, self._line_open = sys.stderr.isatty(), False
@@ -100,7 +100,7 @@ class TrainingPool:
             self._futures[cache_key(spec)] = future = self._workers.submit(self._train, spec)
             future.add_done_callback(partial(self._on_done, spec))
 
-    def result(self, spec: RunSpec) -> Run:
+    def result(self, spec: RunSpec) -> TrainingResult:
         """Return a submitted run. Without workers it is trained here."""
         if run := self._cache.get(spec):
             return run
@@ -117,11 +117,11 @@ class TrainingPool:
         self._clear_progress()
         print(text, flush=True)
 
-    def _on_done(self, spec: RunSpec, future: Future[Run]) -> None:
+    def _on_done(self, spec: RunSpec, future: Future[TrainingResult]) -> None:
         if not future.cancelled() and future.exception() is None:
             self._record(spec, future.result())
 
-    def _record(self, spec: RunSpec, run: Run) -> None:
+    def _record(self, spec: RunSpec, run: TrainingResult) -> None:
         self._cache.add(spec, run)
         self._done += work_of(spec)
 

@@ -6,10 +6,10 @@ from math import isnan, nan
 from statistics import mean
 
 from mpitrain.cli.common.format import format_table
-from mpitrain.cli.compare.train import Run
+from mpitrain.cli.compare.train import TrainingResult
 from mpitrain.utils.traffic import megabytes
 
-RunsBySize = Mapping[int, Mapping[str, list[Run]]]  # ranks -> method -> one run per seed
+RunsBySize = Mapping[int, Mapping[str, list[TrainingResult]]]  # ranks -> method -> one run per seed
 SecondsBySize = Mapping[int, Mapping[str, list[float]]]  # ranks -> link -> each method's step time
 
 

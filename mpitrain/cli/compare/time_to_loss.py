@@ -6,7 +6,7 @@ from statistics import mean
 from typing import NamedTuple
 
 from mpitrain.cli.common.format import format_table
-from mpitrain.cli.compare.train import Run
+from mpitrain.cli.compare.train import TrainingResult
 from mpitrain.errors import UsageError
 
 STEP_FACTORS = (1.0, 1.25, 1.5, 1.75, 2.0)  # times the steps of the first method
@@ -14,7 +14,7 @@ STEP_FACTORS = (1.0, 1.25, 1.5, 1.75, 2.0)  # times the steps of the first metho
 
 class Reached(NamedTuple):
     steps: int | None  # None if even the longest runs missed the target
-    runs: list[Run]  # the last ones tried
+    runs: list[TrainingResult]  # the last ones tried
 
 
 def parse_seconds(texts: Sequence[str], methods: int) -> dict[str, list[float]]:
@@ -33,7 +33,10 @@ def parse_seconds(texts: Sequence[str], methods: int) -> dict[str, list[float]]:
 
 
 def train_until(
-    target: float, steps: int, runs: list[Run], train: Callable[[int], list[Run]]
+    target: float,
+    steps: int,
+    runs: list[TrainingResult],
+    train: Callable[[int], list[TrainingResult]],
 ) -> Reached:
     """Train longer until the mean loss is `target`, from scratch for a full learning rate decay."""
     for factor in STEP_FACTORS:

@@ -27,7 +27,7 @@ adamw = optimizers.TABLE["adamw"].make
 History = tuple[list[float], list[float], float]  # a rank's `losses`, `sent` and `dense`
 
 
-class Run(NamedTuple):
+class TrainingResult(NamedTuple):
     """The result of one training run. Losses are in the unit of the task."""
 
     losses: list[float]  # by step, averaged over the ranks
@@ -84,7 +84,7 @@ def train_ranks(
     rate: float,
     slow: float = 1.0,
     make_optimizer: MakeOptimizer = adamw,
-) -> Run:
+) -> TrainingResult:
     """Train on `ranks` threads. The last rank takes `slow` times as long for a step."""
     initial = task.model(seed)
     models = [copy.deepcopy(initial) for _ in range(ranks)]  # the threads share one generator
@@ -102,7 +102,7 @@ def train_ranks(
     means = [sum(step) / ranks * task.scale for step in zip(*losses, strict=True)]
     final_loss, accuracy = task.evaluate(models[0])
     mean_sent = [mean(step) for step in zip(*sent, strict=True)]
-    return Run(means, mean_sent, final_loss, dense[0], accuracy)
+    return TrainingResult(means, mean_sent, final_loss, dense[0], accuracy)
 
 
 def train_rank(

@@ -19,7 +19,7 @@ from mpitrain.cli.common import method_spec, optimizers  # noqa: E402
 from mpitrain.cli.compare import main as command  # noqa: E402
 from mpitrain.cli.compare import methods, plots, pool, step_time  # noqa: E402
 from mpitrain.cli.compare.tasks import Digits  # noqa: E402
-from mpitrain.cli.compare.train import Run, train_rank, train_ranks  # noqa: E402
+from mpitrain.cli.compare.train import TrainingResult, train_rank, train_ranks  # noqa: E402
 from mpitrain.cli.perfmodel import constants  # noqa: E402
 from mpitrain.cli.perfmodel.profiles import Layer, Profile  # noqa: E402
 from mpitrain.comm import threaded  # noqa: E402
@@ -124,7 +124,7 @@ def test_the_worth_is_measured_against_dense_runs_that_are_tuned_too(monkeypatch
 
     def train(spec):
         ranks = worth.get(spec["method"], spec["ranks"])
-        return Run([1.0], [8.0], 3 - log(ranks) + abs(log(spec["rate"] / 0.03)), 8.0)
+        return TrainingResult([1.0], [8.0], 3 - log(ranks) + abs(log(spec["rate"] / 0.03)), 8.0)
 
     monkeypatch.setattr(command, "train", train)
     words = ["compare", "--task=digits", "--steps=1", "--tune", "--ranks=6"]
@@ -249,7 +249,9 @@ def test_tuning_finds_each_best_rate_with_the_first_seed(monkeypatch, tmp_path, 
 
     def train(spec):  # diverges far above the best rate
         distance = log(spec["rate"] / best[spec["method"]])
-        return Run([1.0] * spec["steps"], [8.0], 1 + abs(distance) if distance < 1 else nan, 8.0)
+        return TrainingResult(
+            [1.0] * spec["steps"], [8.0], 1 + abs(distance) if distance < 1 else nan, 8.0
+        )
 
     monkeypatch.setattr(command, "train", train)
     words = ["compare", "--task=digits", "--rate=0.004", "--steps=4", "--tune", "--ranks=2..4"]

@@ -4,12 +4,12 @@ import pytest
 
 from mpitrain.cli.compare import time_to_loss
 from mpitrain.cli.compare.pool import RunCache
-from mpitrain.cli.compare.train import Run
+from mpitrain.cli.compare.train import TrainingResult
 from mpitrain.errors import UsageError
 
 
 def runs(quality):
-    return [Run([], [], quality + noise, 0.0) for noise in (-0.1, 0.1)]
+    return [TrainingResult([], [], quality + noise, 0.0) for noise in (-0.1, 0.1)]
 
 
 def test_a_method_trains_longer_until_it_is_as_good():
@@ -47,7 +47,7 @@ def test_times_that_do_not_fit_the_methods_are_refused(text):
 
 
 def test_a_run_that_was_kept_is_not_made_again(tmp_path):
-    run, asked = Run([1.5, 1.25], [0.0, 8.0], 2.5, 16.0), {"method": "int8", "seed": 1}
+    run, asked = TrainingResult([1.5, 1.25], [0.0, 8.0], 2.5, 16.0), {"method": "int8", "seed": 1}
     RunCache(str(tmp_path / "runs")).add(asked, run)
     with (tmp_path / "runs").open("a") as file:
         file.write('[{"method": "int8"}, [[0.1, 0.')  # where the disk was full
