@@ -60,6 +60,7 @@ from mpitrain.runtime.preemption.signals import is_stopping
 from mpitrain.utils.refusals import refuse
 
 ORDER = 1  # the version of `permuted`; a checkpoint of another order cannot continue in mid-epoch
+BLOCK = 8192  # samples that a rank draws at once: a call of `permuted` has a fixed cost of 0.2 ms
 
 
 class Sampler(torch.utils.data.Sampler):
@@ -202,6 +203,10 @@ class Sampler(torch.utils.data.Sampler):
         self._explicit, plain.loop, self._generator = True, None, None
         return epochs
 
+    def follow(self, position):
+        """Let `batches` advance `position`, whose epochs the caller yields."""
+        self._marked, self._explicit = position, True
+
     def batches(self, loader, limit=None):
         """Yield `(index in the epoch, batch)` for the remaining batches of the current epoch.
 
@@ -253,8 +258,10 @@ class Sampler(torch.utils.data.Sampler):
             torch.set_rng_state(self._marked.generator)
         elif before is not None and torch.equal(before, torch.get_rng_state()):
             draw_loader_seed()  # persistent workers draw it in the first epoch after a start only
-        for first in range(start, self._end - self.global_batch + 1, self.global_batch):
-            yield self._batch(epoch, first)
+        firsts = range(start, self._end - self.global_batch + 1, self.global_batch)
+        count = 1 if self._chunks else max(1, BLOCK // self.batch_size)  # chunks have no fixed cost
+        for block in range(0, len(firsts), count):
+            yield from self._draw(epoch, firsts[block:block + count])
 
     def _note(self, dataset):
         """Tell `checks` of the dataset, again if another Sampler's loop has replaced it."""
@@ -457,20 +464,26 @@ class Sampler(torch.utils.data.Sampler):
 
     def _batch(self, epoch, first):
         """Return this rank's part of the global batch that begins at `first`."""
+        return next(self._draw(epoch, [first]))
+
+    def _draw(self, epoch, firsts):
+        """Yield `_batch` of each of `firsts`."""
         if self._pace.due:
             self._pace.settle(epoch)
-        lo, hi = self._span(first)
-        indices = numpy.arange(lo, hi, dtype=numpy.uint64)
+        spans = [self._span(first) for first in firsts]
+        positions = numpy.concatenate([numpy.arange(*span, dtype=numpy.uint64) for span in spans])
         if self._weights is not None:
-            drawn = self._weights.draw(_random_bits(indices, self.seed, epoch)).tolist()
-            return [Sample(index, self.seed, epoch, position)
-                    for position, index in enumerate(drawn, lo)]
-        if self._chunks is not None:
-            drawn = self._chunks.indices(indices.tolist(), self.seed, epoch, permuted)
-            return [Sample(index, self.seed, epoch) for index in drawn]
-        if self.shuffle:
-            indices = permuted(indices, self.length, self.seed, epoch)
-        return [Sample(index, self.seed, epoch) for index in indices.tolist()]
+            drawn = self._weights.draw(_random_bits(positions, self.seed, epoch)).tolist()
+        elif self._chunks is not None:
+            drawn = self._chunks.indices(positions.tolist(), self.seed, epoch, permuted)
+        elif self.shuffle:
+            drawn = permuted(positions, self.length, self.seed, epoch).tolist()
+        else:
+            drawn = positions.tolist()
+        drawn = iter(drawn)
+        for lo, hi in spans:
+            position = None if self._weights is None else lo
+            yield make_samples(islice(drawn, hi - lo), self.seed, epoch, position)
 
     def _span(self, first):
         """Return the range of this rank's positions in the global batch that begins at `first`.
@@ -489,6 +502,8 @@ class Sampler(torch.utils.data.Sampler):
 class Sample(int):
     """A sample's index that remembers for which epoch and seed it was drawn: see `Seeded`."""
 
+    position = None
+
     def __new__(cls, index, seed, epoch, position=None):
         """Return the index, a plain int to everyone else."""
         sample = super().__new__(cls, index)
@@ -506,6 +521,26 @@ class Sample(int):
         for number in (self.epoch, int(self), *position):
             mixed = _mixed(mixed + numpy.uint64(0x9E3779B97F4A7C15)) + numpy.uint64(number)
         return int(_mixed(mixed)[0] >> numpy.uint64(1))
+
+
+def make_samples(indices, seed, epoch, position=None):
+    """Return a list of Samples. position: that of the first, if an index can be drawn twice."""
+    if position is None:
+        return list(map(_samples_of(seed, epoch), indices))
+    return [Sample(index, seed, epoch, place) for place, index in enumerate(indices, position)]
+
+
+@lru_cache(maxsize=8)
+def _samples_of(seed, epoch):
+    """Return a subclass of Sample that holds both, and so makes its objects five times as fast."""
+    return type("Sample", (Sample,), {"__new__": int.__new__, "seed": seed, "epoch": epoch})
+
+
+def seed_generators(seed):
+    """Seed the global generators of torch on the CPU, numpy and Python."""
+    torch.default_generator.manual_seed(seed)
+    numpy.random.seed(seed & 0xFFFFFFFF)
+    random.seed(seed)
 
 
 class Seeded(torch.utils.data.Dataset):
@@ -531,11 +566,8 @@ class Seeded(torch.utils.data.Dataset):
             raise UsageError(f"index={index!r} does not come from a Sampler, so its epoch is not "
                              "known")
         before = torch.get_rng_state(), numpy.random.get_state(), random.getstate()
-        seed = index.generator_seed()
         try:
-            torch.default_generator.manual_seed(seed)
-            numpy.random.seed(seed & 0xFFFFFFFF)
-            random.seed(seed)
+            seed_generators(index.generator_seed())
             return self.dataset[int(index)]
         finally:
             torch.set_rng_state(before[0])

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import copy
 import enum
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, TypeVar
 
 import torch
@@ -124,7 +124,7 @@ class Position:
                 self._check_last_save()
                 self.phase = Phase.FINISHED
 
-    def batches(self, source: Iterable[Batch], unit: int) -> Iterator[tuple[int, Batch]]:
+    def batches(self, source: Iterable[Batch], unit: int) -> Generator[tuple[int, Batch]]:
         """Yield (index, batch) for each item of `source`, which counts as `unit` consumed."""
         if self.phase is Phase.OUTSIDE:
             raise UsageError("batches() belongs inside `for epoch in sampler.epochs(n):`")
@@ -268,6 +268,10 @@ class Loop:
         """Yield the remaining epochs below `count`, as `Sampler.epochs` does."""
         return self._epochs(self._position.epochs(count))
 
+    def follow(self, position: Position) -> None:
+        """Let `batches` advance `position`, whose epochs the caller yields."""
+        self._position = position
+
     def batches(self) -> Iterator[tuple[int, Any]]:
         """Yield (index in the epoch, batch) for the remaining batches of `data` in this epoch."""
         return self._position.batches(self._batches(), 1)
@@ -280,7 +284,7 @@ class Loop:
 
     def check_state_dict(self, state: dict[str, Any]) -> None:
         """Raise Mismatch if `state` is not that of a Loop on as many ranks."""
-        if state.keys() != {"epoch", "batches", "ranks", "data"}:
+        if not state.keys() >= {"epoch", "batches", "ranks", "data"}:
             raise Mismatch("the saved data is not an mt.Loop")
         if state["ranks"] != self._size:
             raise Mismatch(
