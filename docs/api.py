@@ -30,6 +30,7 @@ TAIL = """## Horovod
 sets, `DistributedOptimizer` and `Compression`. See [the differences](horovod.md).
 """
 SECTIONS = {  # names below `mpitrain`
+    "A training run": "Run",
     "Initialization": "init shutdown is_initialized",
     "Communication": "Communicator executors.engine.lane.Work comm.lanes.Bound",
     "Training": "DistributedOptimizer utils.traffic.Traffic LARS LAMB Lion Signum SyncBatchNorm "
@@ -59,6 +60,7 @@ INTERNAL = re.compile(  # members that only mpitrain calls
     "|follow|exchange|forward|listen|.*communication_state"
     "|attach|reading_at|duplicate|subgroup|thread_safe"
     "|of|(begin|end|abort)_training|should_(stop|save)|is_stop_requested|expect_exit|resumed"
+    "|read_answer|unsaved_seconds|ranks"
 )
 Definition = ast.Module | ast.ClassDef | ast.FunctionDef
 FILES: dict[Definition, Path] = {}  # of what `find` has returned

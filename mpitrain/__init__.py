@@ -57,6 +57,7 @@ if TYPE_CHECKING:  # for editors and type checkers; a test compares this with _H
     from mpitrain.optim.lars import LARS
     from mpitrain.optim.lion import Lion, Signum
     from mpitrain.optim.optimizer import DistributedOptimizer
+    from mpitrain.run.run import Run
     from mpitrain.runtime.preemption.ending import Ending
     from mpitrain.runtime.progress import Progress, record
     from mpitrain.runtime.steps import note_step
@@ -101,6 +102,7 @@ _HOMES = {
     "optim.lars": "LARS",
     "optim.lion": "Lion Signum",
     "optim.optimizer": "DistributedOptimizer",
+    "run.run": "Run",
     "runtime.preemption.ending": "Ending",
     "runtime.progress": "Progress record",
     "runtime.steps": "note_step",
@@ -120,7 +122,7 @@ __all__ = [
     "DDPState", "FSDPState", "register_compression", "register_synchronizer", "HDF5Dataset",
     "LAMB", "LARS", "SharedRun",
     "LASG", "FastSGD", "SparseLoCo", "average_parameters", "protect_workers", "Int1",
-    "OneBitDiLoCo", "LeanDiLoCo", "allow",
+    "OneBitDiLoCo", "LeanDiLoCo", "allow", "Run",
     "note_step", "record", "should_save", "should_stop", "shutdown", "errors", "__version__",
 ]
 

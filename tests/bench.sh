@@ -41,6 +41,9 @@ for model in mlp resnet50; do
     run .venv/bin/mpitrain bench step -n 2 --model $model --optimizer adamw --schedule auto,dear \
         --peers ddp,ddp_mpitrain --rounds 20 --steps 2
 done
+for ranks in 1 2; do
+    run .venv/bin/mpitrain bench run -n $ranks --entries optimizer,ddp,fsdp
+done
 # Our save also compares the ranks' weights, tries direct and cached writes and keeps the faster. It
 # verifies and prunes in a background thread; the peers only delete.
 run .venv/bin/mpitrain bench ckpt -n 2 --rounds 7 --peers dcp

@@ -23,7 +23,7 @@ LAYERS = [
     {"transports"},
     {"synchronizers"},
     {"optim", "checkpoint", "backend"},
-    {"horovod", "lightning", "pytorch_lightning", "shared_run", "start", "transformers"},
+    {"horovod", "lightning", "pytorch_lightning", "run", "shared_run", "start", "transformers"},
     {"cli"},
     {"__main__", "bench", "preflight", "tuning"},  # what `python -m` runs
 ]
@@ -196,7 +196,7 @@ def test_every_part_has_a_layer():
 
 def test_the_top_level_stays_small():
     assert len(list((ROOT / "mpitrain").glob("*.py"))) <= 11
-    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 19
+    assert len(list((ROOT / "mpitrain").glob("*/__init__.py"))) <= 20
 
 
 def test_modules_import_only_from_lower_layers():

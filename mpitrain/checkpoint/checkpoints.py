@@ -252,6 +252,11 @@ class Checkpoints:
         """The `(name, reason)` of each unsound checkpoint that the last `load` skipped."""
         return self._finder.skipped
 
+    @property
+    def ranks(self) -> int:
+        """The number of ranks that save together."""
+        return self._comm.size
+
     def add_stream(self, name: str, generator: Any) -> None:
         """Include a random generator in later saves and loads. Local.
 

@@ -19,7 +19,7 @@ from mpitrain.checkpoint.reading.nans import refuse_diverged
 from mpitrain.checkpoint.reading.opening import open_index
 from mpitrain.checkpoint.reading.reader import Reader
 from mpitrain.checkpoint.reading.verify import read_whole, verify_blocks
-from mpitrain.checkpoint.storage.directory import Directory
+from mpitrain.checkpoint.storage.directory import Directory, checkpoints_of_run
 from mpitrain.checkpoint.storage.prune import Pruner
 from mpitrain.checkpoint.storage.retention import OF_DIRECTORY
 from mpitrain.cli.rollback import roll_back
@@ -281,10 +281,7 @@ def existing(path):
     """Return `path`, of a run's directory that of its checkpoints; UsageError if there is none."""
     if not os.path.exists(path):
         raise UsageError(f"there is no {path!r}")
-    inside = os.path.join(path, "checkpoints")
-    if os.path.isdir(inside) and not Directory(path).checkpoints():
-        return inside
-    return path.rstrip("/") or path
+    return checkpoints_of_run(path.rstrip("/") or path)
 
 
 def readable(nbytes):

@@ -26,7 +26,7 @@ def should_stop(comm: Any = None) -> bool:
     previous handler, except where one request can arrive twice: in a batch job, and for SIGTERM
     under torchrun.
 
-    Each call starts a 24-byte all-reduce and reads that of the call before, so a request shows one
+    Each call starts a 32-byte all-reduce and reads that of the call before, so a request shows one
     call late, and a rank waits only for ranks that are a whole call behind. While calls are more
     than 10 s apart, they are not late. In an interactive session of one process, only one call
     returns True.

@@ -42,10 +42,8 @@ def record(directory, step, **values):
         **values: Numbers or one-element tensors, such as `loss=loss`; also `optimizer.traffic`.
     """
     if launch.identity().rank == 0:
-        numbers = {name: _plain(value) for name, value in values.items()}
         with Progress(0, os.path.join(directory, "metrics.jsonl"), live=False) as progress:
-            progress.record("step", step=_plain(step), **numbers,
-                            first_record_time=_first_record_time())
+            progress.record("step", step=step, **values, first_record_time=_first_record_time())
 
 
 @functools.cache
@@ -102,12 +100,23 @@ class Progress:
         self._last = (step, count, exposed, now)
         self.record("step", step=step, loss=loss, seconds_per_step=seconds / max(steps, 1),
                     exposed_per_step=waited / max(steps, 1), **{f"{self.unit}_per_second": rate},
-                    **{name: _plain(value) for name, value in more.items()})
-        if self._live or step == self.total or now - self._shown >= self.interval:
+                    **more)
+        self.show(f"step {step:{len(str(self.total))}}/{self.total}  loss {loss:.3f}  "
+                  f"{metric(rate)} {self.unit}/s  exposed {1e3 * waited / max(steps, 1):.1f} "
+                  f"ms ({waited / seconds:.0%})  eta {duration(eta)}", always=step == self.total)
+
+    def show(self, text, always=False):
+        """Make `text` the progress line. Unless `always`, a log gets one every `interval`."""
+        now = self._clock()
+        if not self._silent and (self._live or always or now - self._shown >= self.interval):
             self._shown = now
-            self._show(f"step {step:{len(str(self.total))}}/{self.total}  loss {loss:.3f}  "
-                       f"{metric(rate)} {self.unit}/s  exposed {1e3 * waited / max(steps, 1):.1f} "
-                       f"ms ({waited / seconds:.0%})  eta {duration(eta)}")
+            self._show(text)
+
+    def end_line(self):
+        """Leave the live line standing, so that the program can print below it."""
+        if self._pending:
+            print(file=self._stream, flush=True)
+            self._pending = False
 
     def say(self, text):
         """Print `text` as a permanent line."""
@@ -118,8 +127,7 @@ class Progress:
     def record(self, kind, **values):
         """Append a JSON object with `kind`, the time and `values` to the file."""
         if self._file is not None:
-            finite = {name: None if isinstance(value, float) and not math.isfinite(value) else value
-                      for name, value in values.items()}
+            finite = {name: _plain(value) for name, value in values.items()}
             row = {"kind": kind, "time": round(time.time(), 3), **finite}
             if attempts.own is not None:  # a rank of an earlier attempt may wake up and write
                 row.setdefault("launch", attempts.own.id[:8])
@@ -133,9 +141,7 @@ class Progress:
 
     def close(self):
         """End the live line and close the file. Later calls do nothing."""
-        if self._pending:
-            print(file=self._stream, flush=True)
-            self._pending = False
+        self.end_line()
         if self._file is not None:
             file, self._file = self._file, None
             with _naming(self._path):

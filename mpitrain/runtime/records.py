@@ -7,6 +7,7 @@
     made.R     files that only its regular end removes: see `cleanup`
     alive.R    a FIFO of the launcher's that the rank holds open: it shows the moment of a death
     stop       not by a rank: asks the job to save and to end (any step's boundary)
+    .temporary not by a rank: the launcher removes this directory at its end
 
 A record is written under another name and renamed: a reader never sees half of one, and one that it
 has read does not change. On a full disk it goes through `relay`. Any other that cannot be written
@@ -28,6 +29,7 @@ from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
 
 STOP = "stop"
+TEMPORARY = ".temporary"
 LIST_SECONDS = 1.0  # a directory is listed anew after that: its time may stand still for a moment
 LIST_ENTRIES = 1000  # of a larger directory, so many entries are listed in that time
 BRIEF = 100  # characters of a message that are relayed

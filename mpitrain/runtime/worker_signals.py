@@ -14,6 +14,7 @@ import functools
 import inspect
 import multiprocessing
 import multiprocessing.forkserver
+import multiprocessing.resource_tracker
 import multiprocessing.util
 import os
 import signal
@@ -61,6 +62,15 @@ def protect_forkserver(start: bool) -> None:
         multiprocessing.set_forkserver_preload([module, *preloaded])
     if start:  # now, or it would inherit the signal mask that is meant for a worker
         server.ensure_running()
+
+
+def protect_resource_tracker() -> None:
+    """Start the process that a loader's queues need. By itself it survives only two of SIGNALS."""
+    _block_signals()
+    try:
+        multiprocessing.resource_tracker.ensure_running()
+    finally:
+        _restore_mask()
 
 
 # -- in the rank ---------------------------------------------------------------------------------

@@ -115,9 +115,12 @@ class HostCopy:
         if is_gpu:
             self._event = torch.accelerator.current_stream(tensor.device).record_event()
 
+    def is_ready(self) -> bool:
+        return self._event is None or self._event.query()
+
     def result(self) -> torch.Tensor:
         """Return the copy. The host waits only if the GPU has not got that far."""
-        if self._event is not None and not self._event.query():
+        if self._event is not None and not self.is_ready():
             self._event.synchronize()
         return self._copy
 

@@ -212,6 +212,13 @@ class Directory:
                 os.unlink(path)
 
 
+def checkpoints_of_run(path):
+    """Return `path`, or its subfolder `checkpoints` if only that holds any."""
+    inside = os.path.join(path, "checkpoints")
+    is_inside = os.path.isdir(inside) and Directory(inside).checkpoints()
+    return inside if is_inside and not Directory(path).checkpoints() else path
+
+
 def _marker(name):
     return name.removesuffix(".h5") + ".abandoned"
 

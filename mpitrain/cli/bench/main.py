@@ -18,6 +18,7 @@ BENCHMARKS = {
     "ckpt": ("mpitrain.cli.bench.ckpt", "saving and loading a checkpoint"),
     "step": ("mpitrain.cli.bench.step", "a training step: each schedule, DDP, and no "
              "communication"),
+    "run": ("mpitrain.cli.bench.run", "what mt.Run adds to a short step, against a plain loop"),
     "finetune": ("mpitrain.cli.bench.finetune", "time to a held-out loss, against DDP's hooks"),
     "hsdp": ("mpitrain.cli.bench.hsdp", "an FSDP2 step with each method, against plain HSDP"),
     "recovery": ("mpitrain.cli.bench.recovery", "restart after a killed rank, against torchrun; "

@@ -191,6 +191,7 @@ def _run_dir(wanted, allocation, keep_stop, remote=False, by=None):
         parent = os.getcwd() if may_spread and os.access(".", os.W_OK) else None
         with tempfile.TemporaryDirectory(prefix="mpitrain-", dir=parent,
                                          ignore_cleanup_errors=True) as folder:
+            Path(folder, records.TEMPORARY).touch()
             yield Path(folder)
         return
     try:

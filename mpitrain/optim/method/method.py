@@ -95,6 +95,7 @@ class Method(Checkpointable):
         needs_scale: They need to know the loss scale.
         needs_steps: The result would be wrong if the method missed a step.
         sees_discards: It looks for gradients that the program has cleared before the step.
+        is_between_rounds: The last step has ended a round, or the round was ended since.
     """
 
     collective_state = True  # `Checkpoints` saves `full_state_dict()` once, not a state per rank
@@ -120,6 +121,7 @@ class Method(Checkpointable):
         self.state_format = state_format
         self.cleanup = ExitStack()
         self.in_join = False
+        self.is_between_rounds = True
         self._entry_point_ref = weakref.ref(entry_point)
         self._release = _close_with(entry_point, self.cleanup)
         self._meter = meter or Meter(comm.size, comm.nodes, comm.rank)
@@ -329,7 +331,7 @@ class Method(Checkpointable):
         self._commit_state()
         self.model_average.after_step()
         anchorings = self.rounds.anchorings
-        round_ended = self.rounds.step()
+        round_ended = self.is_between_rounds = self.rounds.step()
         if self.rounds.anchorings > anchorings:
             self.drift.drop_postponed()
         self._watch_replicas(round_ended)
@@ -414,6 +416,7 @@ class Method(Checkpointable):
         """End the round and wait for all messages, once the entry point is done. Collective."""
         self.model_average.synchronize()
         self.communication.wait_all()
+        self.is_between_rounds = True
 
     @contextmanager
     def averaged_model(self) -> Iterator[None]:

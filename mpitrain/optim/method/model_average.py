@@ -8,7 +8,6 @@ After a round the replicas are equal, and only what may differ from the mean is 
 Weights are replaced only in training mode, because `eval()` may merge or cache them.
 """
 
-import inspect
 import random
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -34,6 +33,7 @@ from mpitrain.utils.digests import are_close, sketch, sketch_digest
 from mpitrain.utils.dtensors import by_sharding
 from mpitrain.utils.flatten import extent_of, memory_of
 from mpitrain.utils.gpu_threads import gpu_type
+from mpitrain.utils.module_modes import set_modes
 from mpitrain.utils.protocols import Comm
 from mpitrain.utils.subclasses import holds_floats, is_wrapper
 from mpitrain.utils.torch_compat import unwrapped_name
@@ -330,11 +330,11 @@ class ModelAverage:
         """Undo the program's `eval()` for the block, in the modules where it may matter."""
         modules = self._mode_dependent() if self._is_replica else []
         modes = [(module, module.training) for module in self._model.modules()] if modules else []
-        _set_modes([(module, True) for module in modules])
+        set_modes([(module, True) for module in modules])
         try:
             yield
         finally:
-            _set_modes(modes)
+            set_modes(modes)
 
     def _apart(self, skipped: Collection[str] = ()) -> Named:
         """Return the parameters that differ between ranks and are to be averaged. Collective."""
@@ -375,18 +375,6 @@ def _in_sync(average: weakref.ref[ModelAverage]) -> bool:
     """The model's hooks call it, and must not keep the method alive."""
     alive = average()
     return alive is None or alive.in_sync
-
-
-def _set_modes(modes: list[tuple[Module, bool]]) -> None:
-    for module, training in modes:  # a parent comes first, and sets its children
-        if module.training == training:
-            continue
-        if not training:
-            module.eval()
-        elif inspect.signature(module.train).parameters:
-            module.train(True)  # as torch calls it: `mode` may have no default
-        else:
-            module.train()
 
 
 def _dense_tensors(model: Module) -> dict[str, Tensor]:

@@ -284,14 +284,25 @@ class Ending:
         """Return whether to save and stop; see `mpitrain.should_stop`. Collective."""
         if self.outcome is not None:
             return True
-        exchange = self._exchange or self._open_exchange()
+        exchange = self.exchange
         now = self._clock()
         since_last_call = now - self._exchanged_at
         self._exchanged_at = now
         self.look()
         # However short the job is, each start must train for one step.
         must_train = since_last_call == math.inf and self._reasons == {"limit"}
-        stops = exchange.agree(since_last_call, hold_back=must_train)
+        return self._note_answer(exchange.agree(since_last_call, hold_back=must_train))
+
+    def read_answer(self) -> bool:
+        """Return at once what the next `should_stop` would, and start no all-reduce. Collective."""
+        return self.outcome is not None or self._note_answer(self.exchange.complete())
+
+    @property
+    def exchange(self) -> StopExchange:
+        """The all-reduce of `should_stop`. The first use is collective."""
+        return self._exchange or self._open_exchange()
+
+    def _note_answer(self, stops: bool) -> bool:
         if stops:
             self.outcome = self.decide()
             self.expect_exit(self.outcome)
@@ -399,6 +410,11 @@ class Ending:
         if not self._slowest_save:
             return timing.MIN_INTERVAL
         return timing.save_interval(self._slowest_save, self.comm.node_count)
+
+    @property
+    def unsaved_seconds(self) -> float:
+        """Seconds since the last save, or else since this object was created."""
+        return self._clock() - self._saved_at
 
     @contextlib.contextmanager
     def saving(self, step: int) -> Iterator[None]:
