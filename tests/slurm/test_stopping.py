@@ -1,7 +1,8 @@
 """Ordinary programs are cancelled, preempted, stopped and timed out on a real Slurm.
 
-The jobs run side by side: the README's loop, the same with `optimizer.stop_requested`, plain DDP
-with `should_stop`, and a program with no signal handler. All but the last have loader workers.
+The jobs run side by side: the README's loop with `Run`, the same training with `Checkpoints` and
+`optimizer.stop_requested`, plain DDP with `should_stop`, and a program with no signal handler. All
+but the last have loader workers.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ from support import readme
 
 PROGRAMS = {
     "readme": readme.paced(),
-    "flag": readme.paced("optimizer.stop_requested"),
+    "flag": readme.paced_low_level("optimizer.stop_requested"),
     "ddp": (HERE / "programs" / "plain_ddp.py").read_text(),
     "no_handler": (HERE / "programs" / "no_handler.py").read_text(),
 }

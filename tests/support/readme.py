@@ -3,23 +3,42 @@
 from pathlib import Path
 
 LOOP = (Path(__file__).resolve().parents[2] / "jobs" / "examples" / "loop.py").read_text()
-# 200 steps, which are slow until the file `fast` exists.
+# The same training without `Run`, for the tests of the calls below it.
+LOW_LEVEL = """
+sampler = mt.Sampler(len(dataset), batch_size=64 // comm.size)
+loader = DataLoader(dataset, batch_sampler=sampler, **workers)
+checkpoints = mt.Checkpoints("runs/mine")
+step = first_step = checkpoints.load(model=model, optimizer=optimizer, data=sampler)
+
+for epoch in sampler.epochs(10):
+    for _, (x, y) in sampler.batches(loader):
+        loss = loss_of(model(x.to(comm.device)), y.to(comm.device))
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        step += 1
+        if mt.should_stop():
+            checkpoints.save(step, model=model, optimizer=optimizer, data=sampler)
+            raise SystemExit
+checkpoints.save(step, model=model, optimizer=optimizer, data=sampler)
+"""
+# 200 steps, which are slow until the file `fast` exists. There are workers for training and for
+# validation. The latter exist, idle, from before the first step.
 PACED = """
 import os, pathlib, time
+from torch.utils.data import DataLoader
 calls = []
 def loss_of(output, target):
     calls.append(1)
     if len(calls) == 2 and comm.rank == 0:
         with open("starts", "a") as file:
-            print(step - 1, file=file)
+            print(first_step, file=file)
     time.sleep(0 if os.path.exists("fast") else 0.6)
     return torch.nn.functional.mse_loss(output, target)
+workers = {"num_workers": 1, "multiprocessing_context": "fork"}
+validation = DataLoader(dataset, 640, persistent_workers=True, **workers)
+assert len(list(validation)) == 2
 """
-# Workers for training and validation. The latter exist, idle, from before the first step.
-WORKERS = """batch_sampler=sampler, num_workers=1, multiprocessing_context="fork")
-options = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
-validation = DataLoader(dataset, 640, **options)
-assert len(list(validation)) == 2"""
 RESULT = """
 assert len(list(validation)) == 2
 if comm.rank == 0:
@@ -38,8 +57,14 @@ def program(samples):
     return replace_once(LOOP, "SAMPLES = 128_000", f"SAMPLES = {samples}")
 
 
-def paced(call="mt.should_stop()"):
-    """Return the loop, asking by `call`. A start adds its step to `starts`; the end, `result`."""
-    source = replace_once(program(1280), "model = Model()", PACED + "model = Model()")
-    source = replace_once(source, "batch_sampler=sampler)", WORKERS)
-    return replace_once(source, "mt.should_stop()", call) + RESULT
+def paced():
+    """Return loop.py, slowed down. A start adds its step to `starts`; the end writes `result`."""
+    source = replace_once(program(1280), "run = mt.Run(", PACED + "run = mt.Run(")
+    source = replace_once(source, "for _ in run.", "first_step = run.step\nfor _ in run.")
+    return replace_once(source, "global_batch=64", "global_batch=64, **workers") + RESULT
+
+
+def paced_low_level(call):
+    """Return `paced` without `Run`. It asks by `call` whether to stop, and then exits with 0."""
+    setup = paced().partition("run = mt.Run(")[0]
+    return setup + replace_once(LOW_LEVEL, "mt.should_stop()", call) + RESULT

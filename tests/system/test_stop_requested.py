@@ -16,7 +16,7 @@ from mpitrain.cli.launcher import command
 from mpitrain.runtime.preemption import outcome
 
 LAUNCH = [*COMMAND, "launch", "-n", "2", "--run-dir", "run"]
-LOOP = readme.paced("optimizer.stop_requested")
+LOOP = readme.paced_low_level("optimizer.stop_requested")
 OWN_HANDLERS = """import signal
 for number in (signal.SIGTERM, signal.SIGUSR1):
     signal.signal(number, lambda number, _: open(signal.Signals(number).name, "w").close())
@@ -105,7 +105,7 @@ def test_the_handlers_of_the_program_still_run(environ, tmp_path):
 
 @pytest.mark.long
 def test_a_program_that_never_asks_dies_of_sigterm(environ, tmp_path):
-    code = readme.paced("False")
+    code = readme.paced_low_level("False")
     with training([sys.executable], code, tmp_path, environ) as process:
         process.terminate()
         assert process.wait(LIMIT) == -signal.SIGTERM

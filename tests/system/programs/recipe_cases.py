@@ -265,10 +265,7 @@ def accelerate_loop(source):
 
 
 def loop(source):
-    def saving_at(source, step):
-        return source.replace("== 0 or stop", f"== 0 or step == {step}")
-
-    check_restarts(source.replace("128_000", "192"), saving_at)
+    check_restarts(source.replace("128_000", "192"), lambda source, step: source)
 
 
 def ddp_loop(source):
