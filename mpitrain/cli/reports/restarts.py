@@ -37,8 +37,8 @@ def describe(entries: Sequence[Entry], saved: int, now: float) -> list[str]:
     rows = [
         (
             number,
-            time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(max(entry.start, 0), 1e11))),
-            _seconds(entry.end - entry.start) if entry.end > entry.start else "?",
+            format_date(entry.start),
+            format_seconds(entry.end - entry.start) if entry.end > entry.start else "?",
             entry.ranks,
             _steps(entry),
             _ending(entry, now),
@@ -57,19 +57,19 @@ def _shares(entries: Sequence[Entry], saved: int) -> list[str]:
     if not (total := sum(parts)):
         return []
     rows = [
-        (label, _seconds(seconds), f"{100 * seconds / total:.1f} %")
+        (label, format_seconds(seconds), f"{100 * seconds / total:.1f} %")
         for label, seconds in zip(LABELS, parts, strict=True)
         if seconds or (label != "unknown" and not parts.unknown)
     ]
     share = f"{'at least ' * bool(parts.unknown)}{100 * parts.training / total:.1f} %"
     if parts.unknown and not parts.training:
         share = "an unknown share"
-    lines = ["", f"time spent training: {share} of {_seconds(total)}", format_table(rows)]
+    lines = ["", f"time spent training: {share} of {format_seconds(total)}", format_table(rows)]
     if queued := sum(max(b.start - a.end, 0) for a, b in pairwise(entries) if a.job != b.job):
         where = "between launches, such as in the queue"
         if any(entry.cause in (LOST, UNRECORDED) for entry in entries):
             where += ", and after the ranks of a lost launcher were last seen"
-        lines.append(f"not counted: {_seconds(queued)} {where}")
+        lines.append(f"not counted: {format_seconds(queued)} {where}")
     return lines + [UNKNOWN] * bool(parts.unknown)
 
 
@@ -126,8 +126,15 @@ def _ending(entry: Entry, now: float) -> str:
     if not entry.is_open:
         return entry.cause or "regularly"
     seen = "last seen" if entry.end > entry.start else "started"
-    return f"not yet, or the launcher was lost; {seen} {_seconds(max(now - entry.end, 0))} ago"
+    ago = format_seconds(max(now - entry.end, 0))
+    return f"not yet, or the launcher was lost; {seen} {ago} ago"
 
 
-def _seconds(seconds: float) -> str:
+def format_date(unix_time: float) -> str:
+    """Return the local date and time."""
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(max(unix_time, 0), 1e11)))
+
+
+def format_seconds(seconds: float) -> str:
+    """Return "12.3 s", or h:mm:ss from 100 s on."""
     return f"{seconds:.1f} s" if seconds < 100 else duration(seconds)
