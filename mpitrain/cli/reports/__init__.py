@@ -8,7 +8,8 @@
     step_table the report's lines on that, and on saves
     traffic    how many bytes, how fast
     restarts   the attempts of a run, and the share of its time that went into training
-    repeats    the rows of metrics.jsonl that a restart has not undone
+    starts     the starts in metrics.jsonl, and the time lost between them
+    repeats    the rows of metrics.jsonl that no restart or rollback has undone
     shared_run which job took part in which round of a shared run
     summary    what is kept of these rows in memory
     report     all of it in a page: the command `mpitrain report`

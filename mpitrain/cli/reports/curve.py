@@ -8,7 +8,7 @@ from itertools import pairwise
 from statistics import fmean
 
 from mpitrain.cli.common import plotting
-from mpitrain.cli.reports.summary import RunSummary
+from mpitrain.cli.reports.summary import Metric, RunSummary
 
 WIDTH, HEIGHT = 60, 10
 LOG_RATIO = 20.0  # of the highest to the lowest value, above which the scale is logarithmic
@@ -58,13 +58,22 @@ def step_times(
     return seconds, restarts
 
 
+def _validation_of(summary: RunSummary, metric: Metric | None) -> dict[int, float]:
+    """Return the validation values, by step, that have the name of a metric of training."""
+    if metric is None or metric.kind != "step":
+        return {}
+    return dict(summary.select("step", metric.name, kinds=("validation",)))
+
+
 def draw_picture(
     summary: RunSummary, traced: Mapping[int, float], path: str, attempts: Sequence[float] = ()
 ) -> None:
-    """Draw the loss and the step time into `path`. `traced`: the trace's seconds, by step."""
-    losses = dict(summary.select("step", "loss"))
+    """Draw the main metric and the step time into `path`. `traced`: the trace's seconds by step."""
+    main = summary.main_metric
+    losses = dict(summary.points(main)) if main else {}
     # Rows with other names may count epochs, so the clock is read from rows of one name only.
-    between, restarts = step_times(summary, "loss" if losses else "step", attempts)
+    clock_name = main.name if main and main.kind == "step" else "step"
+    between, restarts = step_times(summary, clock_name, attempts)
     recorded = summary.select("step", "seconds_per_step")
     seconds = {step: time for step, time in recorded if math.isfinite(time)} or between or traced
     pyplot = plotting.pyplot("--picture", path)
@@ -75,16 +84,21 @@ def draw_picture(
         if restarts:
             height = axes.get_xaxis_transform()
             axes.vlines(restarts, 0, 1, "C1", "dashed", label="restart", transform=height)
-    if restarts:
+    if validated := _validation_of(summary, main):
+        top.plot(
+            list(validated), list(validated.values()), "C2o-", markersize=4, label="validation"
+        )
+    if restarts or validated:
         top.legend(loc="upper right")
-    top.set_title("loss" if losses else "no loss: call mt.record(directory, step, loss=loss)")
+    top.set_title(main.label if main else "no loss: call mt.record(directory, step, loss=loss)")
     bottom.set_title("seconds per step" if seconds else "seconds per step: not recorded")
     bottom.set_xlabel("step since the last start" if traced and seconds is traced else "step")
     if not_finite := summary.not_finite():
         bad = sorted(set().union(*not_finite.values()))
         top.plot(bad, [0.95] * len(bad), "C3x", transform=top.get_xaxis_transform())
-        firsts = ", ".join(f"{name} at step {steps[0]}" for name, steps in not_finite.items())
-        top.set_title(textwrap.fill(f"{'loss; ' * bool(losses)}x: not finite, first {firsts}", 80))
+        firsts = ", ".join(f"{x.label} at step {steps[0]}" for x, steps in not_finite.items())
+        drawn = f"{main.label}; " if main else ""
+        top.set_title(textwrap.fill(f"{drawn}x: not finite, first {firsts}", 80))
     finite = [loss for loss in losses.values() if math.isfinite(loss)]
     if finite and 0 < LOG_RATIO * min(finite) < max(finite):
         top.set_yscale("log")

@@ -11,7 +11,6 @@ import math
 import os
 import statistics
 import time
-from collections import deque
 from itertools import compress
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from mpitrain.cli.common.format import format_table
 from mpitrain.cli.common.shared_run import is_shared_run
 from mpitrain.cli.launcher import history, why
 from mpitrain.cli.reports import curve, picture, read, repeats, restarts, shared_run, step_table
+from mpitrain.cli.reports.starts import describe_starts, read_starts
 from mpitrain.cli.reports.steps import BOOKKEEPING, ddp_gradients, splits
 from mpitrain.cli.reports.summary import stream, summarize
 from mpitrain.cli.reports.traffic import traffic
@@ -32,7 +32,7 @@ from mpitrain.utils.traffic import Traffic, megabytes
 
 SHOWN = 6   # rows of traffic, at most
 LEAST_SHARE = 0.01  # of the bytes, for a row of traffic
-TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are no results
+SETTINGS = ("start", "settings")  # kinds of rows that may have a program's options and command
 VERDICTS = {outcome.STOP: "stopped", outcome.REQUEUE: "to be requeued", outcome.FAILED: "failed",
             outcome.DIVERGED: "diverged"}
 
@@ -68,16 +68,20 @@ def main(argv):
     if chosen.picture:
         traced = {split.step: split.total for rank in ranks[:1] for split in splits(rank)[1:]}
         curve.draw_picture(summary, traced, chosen.picture, [entry.start for entry in attempts])
-    ended, well = ending(rows, run_dir, last_start(rows, path, ranks, directory))
+    program_starts = read_starts(stream(path))
+    end = program_starts[-1].end if program_starts else None
+    ended, well = ending(rows, run_dir, last_start(rows, path, ranks, directory), end)
     restarted = restarts.describe(attempts, outcome.read_saved(run_dir)[0], time.time())
     if ranks and len(attempts) > 1:
         restarted.append("the figures from the trace cover only the last traced attempt")
     if not (rows or ranks or attempts):
         restarted = [f"started {len(starts)} time{'s' * (len(starts) > 1)}; no metrics.jsonl, no "
                      "trace, and no attempts, which `mpitrain launch --max-restarts` records"]
-    lines = [*progress(summary), *not_finite(summary), *sent(rows), *curves(summary),
+    lines = [*progress(summary), *validation(summary), *best(rows, chosen.run),
+             *not_finite(summary), *sent(rows), *curves(summary),
              *ddp(ranks), *(step_table.describe(ranks) if ranks else exposed(summary)),
-             *layout(ranks), *moved(ranks), *slowest(ranks), *restarted, *ended,
+             *layout(ranks), *moved(ranks), *slowest(ranks), *rollbacks(rows),
+             *describe_starts(program_starts), *restarted, *ended,
              *next_command(rows, directory, well)]
     print("\n".join(lines).lstrip("\n"))
     return 0
@@ -90,7 +94,7 @@ def metrics(path):
 
 def trace_directory(run, rows):
     """Return where the trace of the run lies, '' if it kept none."""
-    named = [row.get("options", {}).get("trace") for row in rows if row["kind"] == "start"]
+    named = [row.get("options", {}).get("trace") for row in rows if row["kind"] in SETTINGS]
     for place in (*reversed(named), os.path.join(run, "trace"), run):
         if place and any(Path(place).glob("rank-*.json")):
             return place
@@ -105,13 +109,18 @@ def progress(rows):
     lines = []
     if starts:
         last = starts[-1]
-        lines.append(f"{last['ranks']} ranks on {last['nodes']} nodes, "
+        lines.append(f"{last['ranks']} rank{'s' * (last['ranks'] != 1)} on "
+                     f"{last['nodes']} node{'s' * (last['nodes'] != 1)}, "
                      f"{metric(last['parameters'])} parameters"
                      + (f"; started {len(starts)} times" if len(starts) > 1 else ""))
     if steps:
         last = f"step {steps[-1]['step']}"
         if "loss" in steps[-1]:
             last += f", loss {_number(steps[-1]['loss'])}"
+        elif (shown := summary.main_metric) and shown.kind == "step":
+            step, value = summary.last_point(shown)
+            last += f", {shown.name} {_number(value)}"
+            last += f" at step {step}" * (step != steps[-1]["step"])
         told = []
         seconds = [value for value, in summary.select("seconds_per_step") if math.isfinite(value)]
         if seconds:
@@ -126,14 +135,44 @@ def progress(rows):
     return lines
 
 
+def validation(summary):
+    """Give the last value of each validation metric, in a line for each step."""
+    by_step = {}
+    for one in summary.metrics:
+        if one.kind == "validation":
+            step, value = summary.last_point(one)
+            by_step.setdefault(step, []).append(f"{one.name} {_number(value)}")
+    return [f"validation at step {step}: {', '.join(by_step[step])}" for step in sorted(by_step)]
+
+
+def best(rows, run):
+    """Say which model `Run.keep_best` has saved last. No resume or rollback takes that back."""
+    found = [row for row in rows if row["kind"] == "best"]
+    if not found:
+        return []
+    return [f"best value {_number(found[-1].get('value'))} at step {found[-1].get('step', '?')}, "
+            f"saved in {os.path.join(run, 'best')}"]
+
+
+def rollbacks(rows):
+    """List the newest rollbacks, with their causes."""
+    found = [f"back to step {row.get('step', '?')}: {row.get('why', '?')}"
+             for row in rows if row["kind"] == "rollback"]
+    if not found:
+        return []
+    lines = ["", f"{len(found)} rollback{'s' * (len(found) > 1)}", *found[-restarts.SHOWN:]]
+    if len(found) > restarts.SHOWN:
+        lines.append(f"and {len(found) - restarts.SHOWN} earlier: see metrics.jsonl")
+    return lines
+
+
 def not_finite(summary):
     """Say for each metric that was NaN or infinite when that began, and whether it lasted."""
     lines = []
-    for name, steps in summary.not_finite().items():
-        values = summary.select("step", name, kinds=repeats.BY_STEP)
-        last_step, last_value = deque(values, maxlen=1)[0]
+    for one, steps in summary.not_finite().items():
+        last_step, last_value = summary.last_point(one)
         end = f"; finite at step {last_step}" if math.isfinite(last_value) else ""
-        lines.append(f"{name}: not finite in {len(steps)} record{'s' * (len(steps) > 1)}, "
+        lines.append(f"{one.label}: not finite in {len(steps)} record{'s' * (len(steps) > 1)}, "
                      f"first at step {steps[0]}{end}")
     return lines
 
@@ -150,10 +189,9 @@ def curves(rows):
     """Return a drawing of the loss, and of whatever else the program has recorded by step."""
     summary = summarize(rows)
     lines = []
-    for name in summary.names:
-        if not name.endswith(TIMES):
-            points = summary.select("step", name, kinds=repeats.BY_STEP)
-            lines += ["", *curve.draw(name, dict(points))]
+    for one in summary.results:
+        if drawn := curve.draw(one.label, dict(summary.points(one))):
+            lines += ["", *drawn]
     return lines
 
 
@@ -273,10 +311,13 @@ def _modified(path):
         return 0
 
 
-def ending(rows, run_dir, started=0):
-    """Return lines on how it ended, and whether it did so in order. `started`: see `last_start`."""
+def ending(rows, run_dir, started=0, end=None):
+    """Return lines on how it ended, and whether it did so in order.
+
+    `started`: see `last_start`. `end`: the row that has ended the last start; others may follow it.
+    """
     failures = sorted(records.failures(run_dir).values(), key=lambda failure: failure.time)
-    last = rows[-1] if rows else {"kind": "none"}
+    last = end or (rows[-1] if rows else {"kind": "none"})
     left = outcome.read(run_dir)
     is_stale = left is not None and started > _modified(Path(run_dir, outcome.OUTCOME))
     if is_stale:  # a launch with another run directory has continued the run
@@ -294,6 +335,10 @@ def ending(rows, run_dir, started=0):
         return ["", f"ended: done, {last['steps']} steps in {duration(last['seconds'])}"], True
     if last["kind"] == "stopped":
         return ["", f"ended: stopped on request and saved, after step {last['step']}"], False
+    if last["kind"] == "finished":
+        return ["", f"ended: finished at step {last.get('step', '?')}"], True
+    if last["kind"] == "diverged":
+        return ["", f"ended: diverged; {last.get('why', '?')}"], False
     if left is not None:
         return ["", "ended: done"], True
     if not any(row["kind"] == "start" for row in rows):  # by `mpitrain.record`, which says no more
@@ -307,7 +352,7 @@ def ending(rows, run_dir, started=0):
 
 def next_command(rows, directory, well):
     """Say what to do next: go on, or look closer."""
-    commands = [row["command"] for row in rows if row["kind"] == "start" and "command" in row]
+    commands = [row["command"] for row in rows if row["kind"] in SETTINGS and "command" in row]
     if not well and commands:
         return [f"to resume: {commands[-1]}"]
     if directory:

@@ -4,16 +4,26 @@ import heapq
 import json
 import math
 from array import array
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpitrain.cli.reports.repeats import BY_STEP, Row
 from mpitrain.errors import UsageError
 
 MAX_LINE = 1 << 24  # characters
 NO_METRICS = ("step", "time", "first_record_time")
+TIMES = ("step", "time", "_per_second")  # ends of the names of numbers that are no results
+KEPT_WHOLE = ("start", "settings", "rollback")  # kinds of rows
+
+
+class Metric(NamedTuple):
+    """A name in the rows of one kind. `label` tells a validation `loss` from that of training."""
+
+    label: str
+    name: str
+    kind: str
 
 
 def stream(path: Path) -> Iterator[Row]:
@@ -36,16 +46,21 @@ def stream(path: Path) -> Iterator[Row]:
 
 
 class RunSummary:
-    """The numbers recorded by step. `rows` has the starts, and the last step, traffic and row."""
+    """The numbers recorded by step.
+
+    Attributes:
+        rows: Those of the kinds KEPT_WHOLE, and the last step, best value, traffic and row.
+        metrics: What was recorded by step, in the order of its first appearance.
+    """
 
     def __init__(self, rows: Iterable[Row]) -> None:
         # By kind, type of the step and names: each row's index, followed by its numbers.
         self._tables: dict[tuple[Any, ...], array[float]] = defaultdict(lambda: array("d"))
         whole: dict[object, tuple[int, Row]] = {}
-        for index, row in enumerate(rows):
-            whole[index if row["kind"] == "start" else "last"] = index, row
-            if row["kind"] == "step":
-                whole["step"] = index, row
+        for index, row in enumerate(_add_token_rates(rows)):
+            whole[index if row["kind"] in KEPT_WHOLE else "last"] = index, row
+            if row["kind"] in ("step", "best"):
+                whole[row["kind"]] = index, row
             if row.get("traffic") and isinstance(row["traffic"], dict):
                 whole["traffic"] = index, row
             if row["kind"] in BY_STEP:
@@ -53,7 +68,38 @@ class RunSummary:
                 table = self._tables[row["kind"], type(row.get("step")), tuple(numbers)]
                 table.fromlist([index, *numbers.values()])
         self.rows = [row for _, row in sorted(dict(whole.values()).items())]
-        self.names = list(dict.fromkeys(name for _, _, names in self._tables for name in names))
+        self.metrics = self._find_metrics()
+
+    def _find_metrics(self) -> list[Metric]:
+        tables = [(kind, names) for kind, _, names in self._tables if "step" in names]
+        found = dict.fromkeys((name, kind) for kind, names in tables for name in names)
+        metrics = []
+        for name, kind in found:
+            is_ambiguous = kind == "validation" and (name, "step") in found
+            if name not in NO_METRICS:
+                metrics.append(Metric(f"validation {name}" if is_ambiguous else name, name, kind))
+        return metrics
+
+    @property
+    def results(self) -> list[Metric]:
+        """The metrics that are no times or rates."""
+        return [metric for metric in self.metrics if not metric.name.endswith(TIMES)]
+
+    @property
+    def main_metric(self) -> Metric | None:
+        """`loss`, or else the first result. Those of training come before those of validation."""
+        training = [metric for metric in self.results if metric.kind == "step"]
+        candidates = training or self.results
+        losses = [metric for metric in candidates if metric.name == "loss"]
+        return next(iter(losses or candidates), None)
+
+    def points(self, metric: Metric) -> Iterator[tuple[Any, ...]]:
+        """Yield the step and the value of each record of `metric`."""
+        return self.select("step", metric.name, kinds=(metric.kind,))
+
+    def last_point(self, metric: Metric) -> tuple[Any, ...]:
+        """Return the last of the `points`."""
+        return deque(self.points(metric), maxlen=1)[0]
 
     def select(self, *wanted: str, kinds: tuple[str, ...] = ("step",)) -> Iterator[tuple[Any, ...]]:
         """Yield the `wanted` numbers of each row that has them all, in the order of the file."""
@@ -68,14 +114,26 @@ class RunSummary:
                 parts.append(zip(view[::width], *columns, strict=True))
         return (row[1:] for row in heapq.merge(*parts))
 
-    def not_finite(self) -> dict[str, list[int]]:
+    def not_finite(self) -> dict[Metric, list[int]]:
         """Return the steps at which each metric was not finite, for the metrics that have any."""
         found = {}
-        for name in self.names:
-            values = self.select("step", name, kinds=BY_STEP)
-            if steps := [step for step, value in values if not math.isfinite(value)]:
-                found[name] = steps
+        for metric in self.metrics:
+            if steps := [step for step, value in self.points(metric) if not math.isfinite(value)]:
+                found[metric] = steps
         return found
+
+
+def _add_token_rates(rows: Iterable[Row]) -> Iterator[Row]:
+    """Give `tokens_per_second` to the steps of each start whose settings have `tokens_per_step`."""
+    tokens = None
+    for row in rows:
+        if row["kind"] in ("start", "settings"):
+            tokens = _numbers(row).get("tokens_per_step")
+        elif (
+            tokens and row["kind"] == "step" and (seconds := _numbers(row).get("seconds_per_step"))
+        ):
+            row = {"tokens_per_second": tokens / seconds, **row}  # the report shows the first rate
+        yield row
 
 
 def _numbers(row: Row) -> dict[str, float]:
