@@ -182,6 +182,8 @@ $(VENV)/.packages: $(VENV)/.created constraints.txt
 		--no-deps neuraloperator  # its models need no experiment tracker
 	@$(PIP) install -c constraints.txt --no-compile --target $(@D)/quantization \
 		--no-deps torchao bitsandbytes  # apart, or Transformers would import them in every test
+	@$(PIP) install -c constraints.txt --no-compile --no-warn-script-location --prefix $(@D)/loggers \
+		mlflow-skinny alembic SQLAlchemy wandb  # apart too, or the Trainers would report to them
 	@touch $@
 
 $(VENV)/.coverage: $(VENV)/.packages
