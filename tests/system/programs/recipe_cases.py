@@ -87,8 +87,10 @@ def start(source, folder, crash_at=None, signal_at=None):
         names["net"] = sys.modules["task"].net
     if signal_at:
         forget_stop()
+    if crash_at and "run" in names:
+        names["run"]._left.forget()  # a real crash ends the process, and nothing is saved
     if names.get("writer"):
-        names["writer"].close()  # so that the steps after the last checkpoint are in the file
+        names["writer"].close()  # its thread would outlast the start
     if "destroy_process_group" in source and dist.is_initialized():
         dist.destroy_process_group()
     comm.barrier()
@@ -407,7 +409,11 @@ def tensorboard_logging(source):
         log = EventAccumulator(f"{folder}/board/events", purge_orphaned_data=purge).Reload()
         return [(event.step, event.value) for event in log.Scalars(tag)]
 
-    optimizer = check_restarts(source, loop_saving_at, epoch=EPOCH)["optimizer"]
+    def saving_at(source, step):
+        return f"{source}        run._state.saves.is_requested |= run.step == {step}\n"
+
+    source = source.replace("log_every=1", f"log_every=1, save_every={EPOCH}")
+    optimizer = check_restarts(source, saving_at, epoch=EPOCH)["optimizer"]
     assert len(os.listdir("whole/board/events")) == 1
     for tag in "loss", "sent_bytes":
         assert logged("resumed", tag) == logged("whole", tag) != logged("resumed", tag, purge=False)
