@@ -464,10 +464,10 @@ class Sampler(torch.utils.data.Sampler):
 
     def _batch(self, epoch, first):
         """Return this rank's part of the global batch that begins at `first`."""
-        return next(self._draw(epoch, [first]))
+        return self._draw(epoch, [first])[0]
 
     def _draw(self, epoch, firsts):
-        """Yield `_batch` of each of `firsts`."""
+        """Return `_batch` of each of `firsts`. One at a time, they would meet cold caches."""
         if self._pace.due:
             self._pace.settle(epoch)
         spans = [self._span(first) for first in firsts]
@@ -480,10 +480,9 @@ class Sampler(torch.utils.data.Sampler):
             drawn = permuted(positions, self.length, self.seed, epoch).tolist()
         else:
             drawn = positions.tolist()
-        drawn = iter(drawn)
-        for lo, hi in spans:
-            position = None if self._weights is None else lo
-            yield make_samples(islice(drawn, hi - lo), self.seed, epoch, position)
+        drawn, has_places = iter(drawn), self._weights is not None
+        return [make_samples(islice(drawn, hi - lo), self.seed, epoch, lo if has_places else None)
+                for lo, hi in spans]
 
     def _span(self, first):
         """Return the range of this rank's positions in the global batch that begins at `first`.

@@ -86,7 +86,8 @@ class WeightWatch:
 
     def confirm(self, present: Update) -> Update | None:
         """Return the first bad update if the weights are bad now, at `present`. It waits."""
-        self._probe.refresh()
+        if self._is_deferred or self._probe.has_other_parameters():
+            self._probe.refresh()
         self._latest = self._probe.take()
         if all(check_finite(self._latest)):  # the program may have repaired them
             self._in_flight.clear()

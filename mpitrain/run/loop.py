@@ -34,7 +34,7 @@ from mpitrain.run.data import RunData
 from mpitrain.run.divergence import Divergence, Update, WeightWatch, diagnose
 from mpitrain.run.loaders import device_of, to_device
 from mpitrain.run.metrics import BELOW_LOOP, LoggedValues, Reporter
-from mpitrain.run.requests import Requests
+from mpitrain.run.requests import LONG_SECONDS, Requests
 from mpitrain.run.saves import Saves, find_methods, next_multiple
 from mpitrain.run.seeds import seed_ranks_apart
 from mpitrain.run.steps import StepCounter
@@ -208,6 +208,7 @@ class TrainingLoop:
 
     def _yield_batches(self, batches: Iterator[tuple[int, Any]]) -> Generator[Any]:
         data, counter, device = self._data, self._counter, device_of(self._run.model)
+        is_on_host = device.type == "cpu"
         last_index = (data.batches_per_epoch or 0) - 1
         for data.index, batch in batches:
             number = data.count
@@ -218,8 +219,9 @@ class TrainingLoop:
                 self._first_batch = number
             counter.pending_batches += 1
             self._saves.is_current = False
-            self._schedule = list(map(last_epoch_of, self._schedulers))
-            yield to_device(batch, device)
+            if self._schedulers:
+                self._schedule = list(map(last_epoch_of, self._schedulers))
+            yield batch if is_on_host else to_device(batch, device)
             if not self.is_active:
                 return
             is_at_rest, is_last = counter.end_batch(), data.index == last_index
@@ -265,6 +267,8 @@ class TrainingLoop:
             if exchange.is_check_due:
                 exchange.is_check_due = False
                 self._verify()
+            if exchange.call_seconds > LONG_SECONDS and step < self._next_record:
+                self._show({})  # the next record may be minutes away
         if step >= self._next_record:
             self._record()
         elif step >= self._check.next_step:
@@ -314,9 +318,13 @@ class TrainingLoop:
         run.reporter.write(run.values.reduce(step), step, speed, find_methods(run.optimizers))
         self._next_record = next_multiple(step, run.log_every)
         if speed:
-            place = f"step {step}" + (f"/{run.steps}" if run.steps else "")
-            place = f"epoch {data.position.epoch}  {place}" if self._has_tail else place
-            run.reporter.show(place, speed, self._share_done())
+            self._show(speed)
+
+    def _show(self, speed: dict[str, float]) -> None:
+        run = self._run
+        place = f"step {self._counter.step}" + (f"/{run.steps}" if run.steps else "")
+        place = f"epoch {self._data.position.epoch}  {place}" if self._has_tail else place
+        run.reporter.show(place, speed, self._share_done())
 
     def _restart_records(self) -> None:
         self._next_record = next_multiple(self._counter.step, self._run.log_every)

@@ -122,7 +122,7 @@ class Reporter:
         self.loggers: list[Logger] = []
         self._rank = rank
         self._failed: set[int] = set()  # the ids of loggers that have raised
-        self._has_shown = False
+        self._speed = ""  # as last shown
         self._latest: dict[str, float] = {}  # of the values that were logged in batches
         self.begin(0, 0, 0.0)
 
@@ -176,22 +176,23 @@ class Reporter:
                     LOG.warning("a logger has failed at step %d", step, exc_info=True)
 
     def show(self, place: str, speed: dict[str, float], share_done: float | None) -> None:
-        """Update the progress line, which begins with `place`."""
+        """Update the progress line, which begins with `place`. `speed` is empty between records."""
         if self._rank != 0:
             return
+        is_due = bool(speed) and (share_done == 1 or not self._speed)  # the first and the last
         words = [place, *(f"{name} {value:.4g}" for name, value in self._latest.items())]
         if "samples_per_second" in speed:
-            words.append(f"{metric(speed['samples_per_second'])} samples/s")
-        else:
-            words.append(f"{metric(1 / speed['seconds_per_step'])} steps/s")
+            self._speed = f"{metric(speed['samples_per_second'])} samples/s"
+        elif speed:
+            self._speed = f"{metric(1 / speed['seconds_per_step'])} steps/s"
+        words.append(self._speed)
         if share_done is not None:
             now = time.perf_counter()
             then, share_then = self._origin = self._origin or (now, share_done)
             if share_then < share_done < 1:
                 seconds = (now - then) * (1 - share_done) / (share_done - share_then)
                 words.append(f"eta {duration(seconds)}")
-        self.progress.show("  ".join(words), always=not self._has_shown)
-        self._has_shown = True
+        self.progress.show("  ".join(filter(None, words)), always=is_due)
 
     def end(self, kind: str, text: str, **values: Any) -> None:
         """Record and print how a loop has ended."""

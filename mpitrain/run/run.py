@@ -354,7 +354,8 @@ class Run:
         outcome = requests.ending.outcome
         requests.ending.end_training(finished=False)
         if outcome is not None:
-            self.progress.say(f"{outcome.why}; the same command repeats this evaluation")
+            text = f"{outcome.why}; the same command repeats this evaluation"
+            self._state.reporter.end("stopped", text, step=self.step)
             sys.exit(outcome.code)
         return result
 

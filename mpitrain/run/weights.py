@@ -40,7 +40,7 @@ class WeightProbe:
 
     def refresh(self) -> None:
         """Find the parameters and their memory anew. It completes their deferred updates."""
-        params = [param for each in self._optimizers for param in parameters_of(each)]
+        params = self._find_parameters()
         self._params = [x for x in params if id(x) not in self._ignored and _can_sample(x)]
         self._is_plain = all(_values(param) is param for param in self._params)
         self._addresses = self._find_addresses()
@@ -48,6 +48,10 @@ class WeightProbe:
         for column in map(_first_column, self._params):
             columns[column.device, column.dtype].append(column)
         self._groups = [_with_concatenation(group) for group in columns.values()]
+
+    def has_other_parameters(self) -> bool:
+        """Return whether the optimizers hold any that are not sampled. It is much faster."""
+        return list(map(id, self._find_parameters())) != list(map(id, self._params))
 
     def take(self) -> WeightSample:
         if self._find_addresses() != self._addresses:  # as after `param.data = ...`
@@ -62,6 +66,9 @@ class WeightProbe:
             pieces = torch.as_tensor(flat).cpu().split([len(column) for column in columns])
             digests += map(exact_digest, pieces)
         return digests
+
+    def _find_parameters(self) -> list[Tensor]:
+        return [param for each in self._optimizers for param in parameters_of(each)]
 
     def _find_addresses(self) -> list[int]:
         tensors = self._params if self._is_plain else map(_values, self._params)

@@ -7,7 +7,9 @@ import shlex
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterator
+from functools import partial
+from itertools import count, islice
 from typing import Any
 
 import torch
@@ -26,19 +28,19 @@ from mpitrain.config import check_names
 from mpitrain.errors import UsageError
 
 ENTRIES = "optimizer", "ddp", "fsdp"
-WARM_UP = 24  # steps of each turn, in which a Run finds how often to poll
+TURN = 10  # steps; short turns share the machine's changes of speed
+EPOCH = 2000  # steps
 DESCRIPTION = """Train a perceptron with AdamW, in turns in a plain loop over a DataLoader with
-torch's DistributedSampler, and in the loop of mt.Run, which also logs the loss. Saves are not
-timed."""
+torch's DistributedSampler, and in the loop of mt.Run, which also logs the loss."""
 OPTIONS = {
     "--entries LIST": "what averages the gradients: DistributedOptimizer, DDP or FSDP2",
     "--layers N": "hidden layers of the model",
     "--width N": "width of the model",
     "--batch N": "batch size per rank",
-    "--steps N": "timed steps per turn",
-    "--rounds N": "turns of each loop",
+    "--steps N": "steps of each loop in a round",
+    "--rounds N": "rounds, whose median is shown",
 }
-SIZES = {"layers": 2, "width": 128, "batch": 32, "steps": 250, "rounds": 60}
+SIZES = {"layers": 1, "width": 64, "batch": 16, "steps": 500, "rounds": 30}
 
 
 def check(argv: list[str]) -> argparse.Namespace:
@@ -81,45 +83,51 @@ def main(argv: list[str]) -> int:
 def _in_turns(
     comm: Any, entry: str, directory: str, args: argparse.Namespace
 ) -> tuple[list[float], list[float]]:
-    """Return the slowest rank's seconds per step in each turn, plain and with a Run."""
+    """Return the slowest rank's seconds per step in each round, plain and with a Run."""
     torch.manual_seed(0)
-    global_batch = args.batch * comm.size
-    inputs = torch.randn((WARM_UP + args.steps + 1) * global_batch, args.width)
+    global_batch, turns = args.batch * comm.size, -(-args.steps // TURN)
+    inputs = torch.randn(EPOCH * global_batch, args.width)
     dataset = TensorDataset(inputs, inputs[:, :1].sin())
-    model, optimizer = _distribute(comm, entry, _make_model(args).to(comm.device))
-    sampler: Any = DistributedSampler(dataset, comm.size, comm.rank)
-    loader = DataLoader(dataset, args.batch, sampler=sampler)
-    run = mpitrain.Run(directory, model=model, optimizer=optimizer)
-
-    def time_steps(batches: Iterable[Any], log: Callable[..., None] | None) -> float:
-        for number, (x, y) in enumerate(batches):
-            if number == WARM_UP:
+    plain, ours = (_distribute(comm, entry, _make_model(args).to(comm.device)) for _ in range(2))
+    run = mpitrain.Run(directory, model=ours[0], optimizer=ours[1], steps=1 << 60)
+    loops = [
+        partial(_train, *plain, _plain_batches(dataset, args.batch, comm), None),
+        partial(_train, *ours, run.batches(dataset, global_batch), run.log),
+    ]
+    seconds = torch.zeros(2, 1 + args.rounds, dtype=torch.float64, device="cpu")
+    with run:
+        for turn in range((1 + args.rounds) * turns):  # the first round warms up
+            for side in turn % 2, 1 - turn % 2:
                 began = _now(comm.device)
-            elif number == WARM_UP + args.steps:
-                seconds = _now(comm.device) - began
-            loss = torch.nn.functional.mse_loss(model(x), y)
-            optimizer.zero_grad()
-            loss.backward()
-            optimizer.step()
-            if log:
-                log(loss=loss)
-        return seconds / args.steps
+                loops[side]()
+                seconds[side, turn // turns] += (_now(comm.device) - began) / (turns * TURN)
+    plain_seconds, our_seconds = comm.all_reduce(seconds, "max")[:, 1:].tolist()
+    return plain_seconds, our_seconds
 
-    times = torch.zeros(2, args.rounds, dtype=torch.float64, device="cpu")
-    for turn in range(args.rounds):
-        for uses_run in (turn % 2, 1 - turn % 2):
-            if not uses_run:
-                sampler.set_epoch(turn)
-                moved = ([x.to(comm.device, non_blocking=True) for x in pair] for pair in loader)
-                times[0, turn] = time_steps(loader if comm.device.type == "cpu" else moved, None)
-                continue
-            for _ in run.epochs(turn + 1):
-                times[1, turn] = time_steps(run.batches(dataset, global_batch), run.log)
-    plain, ours = comm.all_reduce(times, "max").tolist()
-    return plain, ours
+
+def _train(model: Module, optimizer: Any, batches: Iterator[Any], log: Any) -> None:
+    for x, y in islice(batches, TURN):
+        loss = torch.nn.functional.mse_loss(model(x), y)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        if log:
+            log(loss=loss)
+
+
+def _plain_batches(dataset: TensorDataset, batch: int, comm: Any) -> Iterator[Any]:
+    sampler: Any = DistributedSampler(dataset, comm.size, comm.rank)
+    loader, device = DataLoader(dataset, batch, sampler=sampler), comm.device
+    for epoch in count():
+        sampler.set_epoch(epoch)
+        if device.type == "cpu":
+            yield from loader
+        else:
+            yield from ([x.to(device, non_blocking=True) for x in pair] for pair in loader)
 
 
 def _make_model(args: argparse.Namespace) -> Module:
+    torch.manual_seed(0)
     layers: list[Module] = []
     for _ in range(args.layers):
         layers += torch.nn.Linear(args.width, args.width), torch.nn.Tanh()

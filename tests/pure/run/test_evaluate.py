@@ -236,3 +236,12 @@ def test_log_averages_over_its_steps_and_feeds_the_loggers(tmp_path, capsys, cap
 def test_a_wrong_value_to_log_is_named(tmp_path, values, said):
     with pytest.raises(UsageError, match=said):
         Program(tmp_path).run.log(**values)
+
+
+def test_with_slow_steps_a_terminal_shows_each_step(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("mpitrain.runtime.launch.on_terminal", lambda: True)
+    for module in "loop", "requests":
+        monkeypatch.setattr(f"mpitrain.run.{module}.LONG_SECONDS", -1)
+    Program(tmp_path).train(1)
+    shown = capsys.readouterr().out
+    assert all(f"epoch 0  step {step}" in shown for step in range(1, EPOCH + 1))

@@ -350,3 +350,16 @@ def test_a_wrong_loop_is_named(tmp_path, call, said):
     with pytest.raises(UsageError, match=said):
         for _ in run.epochs(1):
             list(call(run, make_data()))
+
+
+def test_after_a_crash_a_run_resumes_from_its_snapshot(tmp_path):
+    def start():
+        checkpoints = mt.Checkpoints(tmp_path / "run", local=tmp_path)
+        return Program(tmp_path / "run", checkpoints=checkpoints, snapshot_every=3)
+
+    first = start()
+    with pytest.raises(ZeroDivisionError), first.run:
+        first.train(3, after=lambda *place: 1 / (place != (1, 2)))
+    again = start()
+    assert again.run.step == 6
+    torch.testing.assert_close(again.train(3), plain_torch(3))
