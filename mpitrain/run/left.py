@@ -10,6 +10,7 @@ import sys
 import threading
 import weakref
 
+import h5py  # noqa: F401  # imported by a save at the exit, it would miss its own exit handler
 import torch.distributed as dist
 
 from mpitrain.checkpoint.snapshots.snapshots import is_failure
