@@ -29,7 +29,6 @@ from torch.utils.data import DataLoader, default_collate
 import mpitrain as mt
 from corpus import read_text
 from model import GPT
-from mpitrain import trace
 from options import command_line, method_options, options
 from stored_text import find_text
 from text import bigram_bits, digest, evaluated, language_reference, split
@@ -49,46 +48,29 @@ def main():
                                  local=args.snapshot_dir if args.snapshot_every else None)
     text, told = text_of(checkpoints, new, args, comm)
     train, held_out = split(text, args.context, args.batch * comm.size)
-    sampler = mt.Sampler(len(train), args.batch, seed=args.seed)
-    state = {"model": model, "optimizer": opt, "scheduler": scheduler, "data": sampler}
-    first = checkpoints.load(**state)
-    state["extra"] = {"text": digest(text)}
-    ending = mt.Ending(comm, first, args.time_limit, save_every=not args.save_every)
-    in_rounds = "synchronizer" in method_options(args.method)  # a stop waits for a round's end
+    mt.allow("inexact_resume")  # --batch is per rank, so other ranks give another global batch
+    run = mt.Run(out, model=model, optimizer=opt, scheduler=scheduler, extra={"text": digest(text)},
+                 steps=args.steps, save_every=args.save_every, snapshot_every=args.snapshot_every,
+                 log_every=args.log_every, checkpoints=checkpoints)
+    first, progress = run.step, run.progress
+    ending = mt.Ending(comm, first, args.time_limit)
+    introduce(progress, args, comm, model, text, told, out, first)
 
-    batches = endless(train, sampler, args.workers)
-    losses, logged = torch.zeros(1, dtype=torch.float64, device=comm.device), first
-    with mt.Progress(args.steps, os.path.join(out, "metrics.jsonl"), rank=comm.rank,
-                     first=first) as progress:
-        introduce(progress, args, comm, model, text, told, out, first)
-        for step in range(first + 1, args.steps + 1):
-            with trace.span("data"):
-                read, told = next(batches)
-            losses += train_step(step, model, opt, scheduler, read, told)
-            last = step == args.steps
-            stopping = not last and (opt.stop_requested if in_rounds else mt.should_stop())
-            if step % args.log_every == 0 or last or stopping:
-                loss = comm.all_reduce(losses, "mean").item() / (step - logged)
-                progress.line(step, loss, (step - first) * tokens(args, comm), opt.waited,
-                              traffic=opt.traffic)
-                losses, logged = torch.zeros_like(losses), step
-            due = args.save_every and step % args.save_every == 0
-            if due or last or stopping or opt.save_requested:
-                with ending.saving(step):
-                    checkpoints.save(step, **state)
-            elif args.snapshot_every and step % args.snapshot_every == 0:
-                checkpoints.snapshot(step, **state)
-            if stopping:
-                progress.record("stopped", step=step)
-                progress.say(f"stopped after step {step}, saved in {out}; to resume:\n"
-                             f"{command_line(args, comm.size, out)}")
-                return ending.stopped(step)
-            if step % args.eval_every == 0 and not last:
-                validate(progress, step, model, opt, held_out, comm)
-        bits = held_out_bits(model, held_out, comm)
-        if comm.rank == 0:
-            summarise(progress, args, comm, opt, out, first, bits, bigram_bits(train, held_out),
-                      written(model, args.seed))
+    try:
+        for read, told in run.batches(train, args.batch * comm.size, seed=args.seed,
+                                      num_workers=args.workers):
+            run.log(loss=train_step(model, opt, scheduler, read, told))
+            if run.step % args.eval_every == 0 and run.step < args.steps:
+                validate(progress, run.step, model, opt, held_out, comm)
+    except SystemExit:
+        if ending.outcome is None:
+            raise
+        progress.say(f"to resume:\n{command_line(args, comm.size, out)}")
+        return ending.stopped(run.step)
+    bits = held_out_bits(model, held_out, comm)
+    if comm.rank == 0:
+        summarise(progress, args, comm, opt, out, first, bits, bigram_bits(train, held_out),
+                  written(model, args.seed))
     return ending.done()
 
 
@@ -110,10 +92,13 @@ def join_shared_run(args, comm):
         out = os.path.join(args.shared_run, "jobs", run.job)
         progress = stack.enter_context(mt.Progress(0, os.path.join(out, "metrics.jsonl"),
                                                    rank=comm.rank))
+        progress.record("start", step=0, ranks=comm.size, nodes=comm.node_count,
+                        parameters=count_parameters(model))
+        progress.say(f"writing to {out}")
         introduce(progress, args, comm, model, text, about, out, 0)
         step, losses, logged = 0, [], run.round
         for step, (read, told) in enumerate(run.batches(sampler, loader), 1):
-            losses.append(train_step(step, model, opt, scheduler, read, told))
+            losses.append(train_step(model, opt, scheduler, read, told))
             if run.round != logged:
                 loss = comm.all_reduce(torch.stack(losses), "mean").mean().item()
                 progress.record("step", step=step, loss=loss, rounds=run.round,
@@ -164,31 +149,15 @@ def warm_up_and_cosine(step, steps, least=0.05):
     return least + (1 - least) * 0.5 * (1 + math.cos(math.pi * done))
 
 
-def train_step(step, model, opt, scheduler, read, told):
-    """Update the model from one batch; return this rank's loss. Collective.
-
-    Raises SystemExit, on all ranks alike, if the gradient is not finite; the model is untouched.
-    """
+def train_step(model, opt, scheduler, read, told):
+    """Update the model from one batch; return this rank's loss. Collective."""
     loss = model.loss(read, told)              # read, told: (batch, context) int64
     opt.zero_grad()
-    loss.backward()                            # on return, every p.grad is the mean over the ranks,
-    norm = float(opt.clip_grad_norm_(1.0))     # so this is the same number on every rank
-    if not math.isfinite(norm):
-        raise SystemExit(f"step {step}: loss {loss.item():g}, gradient norm {norm:g}: the run has "
-                         "diverged; lower --lr and start again, or from an earlier checkpoint")
+    loss.backward()                            # on return, every p.grad is the mean over the ranks
+    opt.clip_grad_norm_(1.0)
     opt.step()
     scheduler.step()
     return loss.detach()
-
-
-def endless(train, sampler, workers):
-    """Yield batches, epoch after epoch, from where the sampler stands."""
-    loader = DataLoader(train, batch_sampler=sampler, num_workers=workers,
-                        persistent_workers=workers > 0,
-                        generator=torch.Generator())   # else it draws from the one that is saved
-    for _ in sampler.epochs():
-        for _, batch in sampler.batches(loader):
-            yield batch
 
 
 def validate(progress, step, model, opt, held_out, comm):
@@ -258,6 +227,11 @@ def tokens(args, comm):
     return args.batch * args.context * comm.size
 
 
+def count_parameters(model):
+    """Return the number of the model's weights."""
+    return sum(param.numel() for param in model.parameters())
+
+
 def written(model, seed, count=240):
     """Return some lines that the model writes by itself."""
     text = model.write(b"\n", count, torch.Generator().manual_seed(seed)).decode(errors="replace")
@@ -268,15 +242,12 @@ def introduce(progress, args, comm, model, text, told, out, first):
     """Say what is about to be trained, and on what."""
     if told:
         progress.say(told)
-    parameters = sum(p.numel() for p in model.parameters())
-    progress.record("start", step=first, ranks=comm.size, nodes=comm.node_count,
-                    threads=torch.get_num_threads(), parameters=parameters,
-                    text_bytes=len(text), tokens_per_step=tokens(args, comm), options=vars(args),
+    progress.record("settings", step=first, threads=torch.get_num_threads(), text_bytes=len(text),
+                    tokens_per_step=tokens(args, comm), options=vars(args),
                     command=command_line(args, comm.size, out))
-    where = f"resuming from step {first} in {out}" if first else f"writing to {out}"
-    progress.say(f"{parameters:,} parameters, {len(text):,} bytes of text, "
+    progress.say(f"{count_parameters(model):,} parameters, {len(text):,} bytes of text, "
                  f"{comm.size} ranks on {comm.node_count} node{'s' * (comm.node_count > 1)}, "
-                 f"{tokens(args, comm):,} tokens a step; {where}")
+                 f"{tokens(args, comm):,} tokens a step")
 
 
 def summarise(progress, args, comm, opt, out, first, bits, bigram, text):

@@ -43,7 +43,7 @@ def test_a_run_is_asked_to_save_then_to_stop_and_tells_what_became_of_it(
     assert outcome.starts(launched.run_dir) == [0]
 
     lines = mpitrain("jobs", "tail", launched.run_dir, "--lines", 3, environ=environ).stdout
-    assert f"stopped after step {step}, saved in {out}" in lines
+    assert f"step {step} is saved" in lines and f"--out={out}" in lines
     nothing = mpitrain("jobs", "tail", launched.run_dir, "--rank", 1, environ=environ, code=2)
     assert "rank 1 has printed nothing" in nothing.stderr
 

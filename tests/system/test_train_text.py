@@ -6,6 +6,7 @@ Every run is `mpitrain launch` in a process of its own, with this environment's 
 import json
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -209,6 +210,19 @@ def test_a_job_of_another_size_finishes_the_shared_run_that_a_stopped_one_began(
     assert all(report.main([str(job)]) == 0 for job in jobs.values())
 
 
+@pytest.mark.long
+def test_a_run_of_release_654d7924_continues_with_its_losses(tmp_path):
+    """It made 6 steps on 2 ranks, with --batch=2. Only the checkpoint of step 3 is kept."""
+    out = shutil.copytree(ROOT / "tests/pure/released/train-text-654d7924", tmp_path / "out")
+    (tmp_path / "text").write_text("".join(f"{n} times {n} is {n * n}.\n" for n in range(100)))
+    options = "--width=8", "--layers=1", "--context=16", "--batch=4", "--steps=6", "--log-every=1"
+    printed = finished(*options, f"--data={tmp_path / 'text'}", f"--out={out}", ranks=1, quiet=True)
+    losses = [row["loss"] for row in rows(out, "step")]
+    assert "resuming from step 3" in printed and losses[6:] == pytest.approx(losses[3:6], rel=1e-5)
+    old, new = (row["bits_per_byte"] for row in rows(out, "summary"))
+    assert new == pytest.approx(old, rel=1e-5)
+
+
 @pytest.fixture(scope="module")
 def stopped_run(tmp_path_factory):
     """The process and directories of a run near its limit: the margin is 80 s and two steps."""
@@ -252,7 +266,7 @@ def test_the_held_out_figure_does_not_depend_on_the_number_of_ranks(tmp_path):
 def test_a_run_that_diverges_ends_with_the_step_and_the_remedy(tmp_path):
     process = ended(launched(*SMALL, "--lr=1e30", f"--out={tmp_path}"))
     assert process.returncode != 0
-    assert "failed: step 2: loss " in process.err and "diverged; lower --lr" in process.err
+    assert "step 2 has left NaN" in process.err and "Lower the rate" in process.err
     assert len(process.err.splitlines()) == 1
     assert not list((tmp_path / "checkpoints").glob("step-*.h5"))
 

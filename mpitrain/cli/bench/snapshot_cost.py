@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 import torch
+from torch.utils.data import DataLoader
 
 import mpitrain as mt
 from mpitrain.utils import resources
@@ -30,7 +31,8 @@ def main(folder: Path, pairs: int, block: int) -> None:
     train, _ = example.split(text, args.context, args.batch * comm.size)
     model, optimizer, scheduler = example.learner(args, comm.device)
     sampler = mt.Sampler(len(train), args.batch, seed=args.seed)
-    batches = example.endless(train, sampler, args.workers)
+    loader = DataLoader(train, batch_sampler=sampler)
+    batches = (batch for _ in sampler.epochs() for _, batch in sampler.batches(loader))
     state = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "data": sampler}
     state["extra"] = {"text": example.digest(text)}
     step = 0
@@ -39,7 +41,7 @@ def main(folder: Path, pairs: int, block: int) -> None:
         nonlocal step
         for _ in range(count):
             step += 1
-            example.train_step(step, model, optimizer, scheduler, *next(batches))
+            example.train_step(model, optimizer, scheduler, *next(batches))
 
     train_for(WARM_UP_STEPS)
     names = ("with", "without", "call")

@@ -78,7 +78,7 @@ def test_the_example_job_stops_resumes_and_matches_the_cpu(tmp_path):
     nccl = {"MPITRAIN_DEVICE_BACKEND": "nccl", "STAND_IN_EXCLUSIVE": "1"}
 
     stopped = launch(2, *on_gpus, "--time-limit", "0.001", **nccl)
-    assert "stopped after step" in stopped.stdout, stopped.stdout + stopped.stderr
+    assert "is saved, and the same" in stopped.stdout, stopped.stdout + stopped.stderr
     at_stop = weights(tmp_path / "gpu")
     resumed = launch(2, *on_gpus, **nccl)
     on_cpu = launch(2, *job, tmp_path / "cpu", STAND_IN_DEVICES="0")
