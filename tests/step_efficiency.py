@@ -1,6 +1,7 @@
 """Measure the step efficiency of the recommended methods, for the table in docs/choosing.md.
 
     python -m tests.step_efficiency FILE [METHOD ...]
+    python -m tests.step_efficiency FILE saves           for the table in docs/run.md
 
 Step efficiency is the share of the steps in which dense training, with the same global batch, rate
 and schedule, reaches a method's held-out loss. It is interpolated in the logarithms, between dense
@@ -36,10 +37,12 @@ from torch import nn
 import mpitrain as mt
 from mpitrain.cli.common import method_spec
 from mpitrain.comm import threaded
+from mpitrain.run.saves import METHOD_STEPS
 
 STEPS, SEEDS = 600, (11, 12)
 METHODS = "lean_diloco", "one_bit_diloco", "int8", "int4"
-WITH_SAVES = " with saves"  # after a method: it saves every 50 steps
+WITH_SAVES = " with saves"  # after a method; then the steps between two saves, by default 50
+SAVED_METHODS = "lean_diloco", "int8", "int4"
 HELD_OUT = 8192  # rows
 
 
@@ -228,6 +231,8 @@ HARD_CASES = [  # for the DiLoCos, with and without saves
     Case("WordsByLabel", 4, 16, 0.016),
     Case("Words", 32, 4, 0.032),
 ]
+SAVE_CASES = [HARD_CASES[0], Case("Flow", 4, 64, 0.016), HARD_CASES[1], HARD_CASES[2]]
+SAVE_SEEDS = 11, 12, 13
 
 
 @cache
@@ -282,7 +287,7 @@ def train(name, replicas, batch, rate, method, steps, seed):
     count = len(rows) // replicas if task.is_divided else len(rows)
     first = count * torch.arange(replicas)[:, None] if task.is_divided else 0
     batches = rows[first + torch.randint(count, (steps, replicas, batch))]
-    method, saves, _ = method.partition(WITH_SAVES)
+    method, saves, save_every = method.partition(WITH_SAVES)
 
     def fit(model, optimizer, batches):
         weights = list(model)
@@ -293,7 +298,7 @@ def train(name, replicas, batch, rate, method, steps, seed):
             optimizer.zero_grad()
             task.loss(weights, rows).backward()
             optimizer.step()
-            if saves and (step + 1) % 50 == 0:
+            if saves and (step + 1) % int(save_every or 50) == 0:
                 optimizer.full_state_dict()
 
     def program(comm):
@@ -356,6 +361,18 @@ def report(path, methods):
         print_row(path, case, dilocos)
 
 
+def report_saves(path):
+    """Print by how many percent saves raise the held-out loss, for each seed."""
+    for method in SAVED_METHODS:
+        for case in SAVE_CASES:
+            losses = [
+                [cached(path, *case, method + saves, STEPS, seed) for seed in SAVE_SEEDS]
+                for saves in ("", f"{WITH_SAVES} {METHOD_STEPS}")
+            ]
+            more = [100 * (saved / plain - 1) for plain, saved in zip(*losses, strict=True)]
+            print(method, *case, f"{mean(more):+.2f} ({min(more):+.2f} to {max(more):+.2f})")
+
+
 if __name__ == "__main__":
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
@@ -363,4 +380,7 @@ if __name__ == "__main__":
     runs = Path(sys.argv[1])
     if not runs.exists():
         runs.write_text("task,replicas,batch,rate,method,steps,seed,loss\n")
-    report(runs, sys.argv[2:] or METHODS)
+    if sys.argv[2:] == ["saves"]:
+        report_saves(runs)
+    else:
+        report(runs, sys.argv[2:] or METHODS)
