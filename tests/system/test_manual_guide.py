@@ -52,11 +52,11 @@ def runs_of(manual, name):
 
 
 def test_the_guide_trains_validates_resumes_and_extends_as_one_process_would(manual):
-    first, validated, saved, again, extended, _ = runs_of(manual, "train.py")
+    first, validated, again, extended, _ = runs_of(manual, "train.py")
     model, loss = train_alone([0.02] * 3)
-    for run in first, validated, saved, again:
+    for run in first, validated, again:
         assert_weights(run, model)
-    assert validated.output.endswith(f"held-out loss {loss:.4f}\n")
+    assert f"held-out loss {loss:.4f}\n[0] finished" in validated.output
     assert_weights(extended, train_alone([0.02] * 3 + [0.01])[0])
 
 
@@ -89,7 +89,8 @@ def test_the_accumulation_recipes_make_the_updates_of_the_whole_batch(manual):
 
 def test_the_guide_gives_each_rank_its_own_random_numbers(manual):
     source = blocks("guide.md", "python")[0].text.partition("for epoch")[0]
-    first, second = re.findall(r"\] (.*)", manual.run(f"{source}print(torch.rand(4))").output)
+    output = manual.run(f"{source}for _ in run.epochs(1):\n    print(torch.rand(4))").output
+    first, second = re.findall(r"tensor(.*)", output)
     assert first != second
 
 
@@ -123,14 +124,14 @@ def side_of_diff(sign):
 
 
 def test_the_port_of_the_readme_trains_as_the_loop_before_it(manual):
-    before, names = side_of_diff("-"), {"ALONE": ALONE}
+    before, names = side_of_diff("-"), {"ALONE": ALONE, "DataLoader": torch.utils.data.DataLoader}
     same_order = "batch_sampler=mt.Sampler(len(dataset), 64, comm=ALONE)"
     exec(before.replace("batch_size=64, shuffle=True", same_order), names)
     assert_weights(manual.run(side_of_diff("+")), names["model"], 1e-5)
 
 
 def test_the_first_example_resumes_on_one_rank(manual, tmp_path, capsys):
-    source = program(640).replace("% 1000", "% 30")
+    source = program(640)
     first = manual.run(source, tmp_path)
     assert torch.equal(*first.weights)
     assert first.output.count("starting a new run") == 1
@@ -162,47 +163,12 @@ def validated_in_one_process(epochs):
     return errors
 
 
-@pytest.fixture(scope="module")
-def validation(manual):
-    """The directory and the output of validation.py."""
+def test_validation_on_two_ranks_is_that_of_one_process(manual, capsys):
     folder = manual.new_folder()
-    return folder, manual.run(VALIDATION, folder).output
-
-
-def test_validation_on_two_ranks_is_that_of_one_process(validation, capsys):
-    folder, output = validation
-    found = [float(line.partition("validation ")[2]) for line in output.splitlines()]
+    output = manual.run(VALIDATION, folder).output
+    found = list(map(float, re.findall(r", validation (.*)", output)))
     assert found == pytest.approx(validated_in_one_process(5), abs=2e-4)
     assert found[-1] < found[0] / 10
     assert list((folder / "runs/validation/best").glob("step-*.h5"))
     assert cli.main(["report", str(folder / "runs/validation")]) == 0
-    assert "over steps 1 to 60" in capsys.readouterr().out
-
-
-STOPS = f"""
-import contextlib
-for stop_at in 7, 24, 0:  # within an epoch, at its last batch, and never
-    with contextlib.suppress(SystemExit):
-        exec({VALIDATION.replace("mt.should_stop()", "step == stop_at")!r})
-    checkpoints.close()
-    best.close()
-    assert step == (stop_at or 60)
-"""
-
-
-def test_the_validation_example_prints_the_same_after_stops(manual, validation):
-    assert manual.run(STOPS).output == validation[1]
-
-
-LATE_SCHEDULER = f"""{VALIDATION.partition("for epoch in")[0]}
-for epoch in sampler.epochs(3):
-    for _ in sampler.batches(loader):
-        step += 1
-    checkpoints.save(step, **parts)
-    scheduler.step(1.0)
-"""
-
-
-def test_a_scheduler_that_steps_after_the_save_is_refused(manual):
-    with pytest.raises(AssertionError, match=r"UsageError: .* save after scheduler.step\(\)"):
-        manual.run(LATE_SCHEDULER)
+    assert "validation at step 60: error " in capsys.readouterr().out

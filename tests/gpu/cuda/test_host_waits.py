@@ -102,3 +102,26 @@ def test_a_write_that_is_read_late_applies_once(comm, device, overlap):
                 before = net[0].weight.mean().item()
                 net[0].weight.data += 10
     assert net[0].weight.mean().item() - before == pytest.approx(10, abs=0.5)
+
+
+@pytest.mark.parametrize("device", ["by_nccl"], indirect=True)
+def test_a_run_waits_only_for_its_records_and_still_finds_the_bad_step(
+    comm, device, counters, monkeypatch, shared_path
+):
+    net, samples = model(device), batch(0, 0)[0].repeat(60, 1)
+    waits, seen = counter_of_waits(comm, counters, monkeypatch), []
+    with mt.DistributedOptimizer(KINDS["sgd"](net.parameters()), net, schedule="at_end") as sgd:
+        run = mt.Run(shared_path, model=net, optimizer=sgd, steps=100, log_every=100)
+        with pytest.raises(mt.errors.Diverged, match="step 31 .* rank 1 logged loss=nan"):
+            for x in run.batches(samples, global_batch=comm.size):
+                torch.cuda.synchronize()  # the replica check then finds its values on the host
+                seen.append(waits())
+                loss = net(x).square().mean() * (
+                    torch.nan if (run.step, comm.rank) == (30, 1) else 1
+                )
+                sgd.zero_grad()
+                loss.backward()
+                sgd.step()
+                run.log(loss=loss)
+    assert seen[30] - seen[14] == 30 - 14  # this test's own
+    assert run.step < 50
