@@ -6,11 +6,13 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from mpitrain.checkpoint.contents import names
 from mpitrain.errors import UsageError
 from mpitrain.optim.method.method import Method
 from mpitrain.run.weights import WeightProbe
 from mpitrain.utils.checkpointable import traits_of
-from mpitrain.utils.dtensors import fsdp_modules, is_dtensor
+from mpitrain.utils.dtensors import fsdp_modules, is_dtensor, reshard
+from mpitrain.utils.optimizer_list import members_of
 from mpitrain.utils.protocols import Group
 from mpitrain.utils.refusals import refuse
 from mpitrain.utils.torch_compat import units_of
@@ -31,6 +33,18 @@ def check_methods(methods: Sequence[Method]) -> None:
         if traits_of(method).asynchronous:
             name = type(method.options["synchronizer"]).__name__
             raise UsageError(f"Run needs ranks that step together, unlike {name}: {LOWER_LEVEL}")
+
+
+def check_parameters(model: Module, optimizer: Any) -> None:
+    """Raise UsageError now if the first save would. Local."""
+    reshard(model)  # after a forward, FSDP2's root holds other parameters
+    for member in members_of(optimizer) if optimizer is not None else ():
+        try:
+            names.group_names(names.unwrapped_optimizer(member), model)
+        except UsageError as error:
+            raise UsageError(
+                f"{error}: give all trained modules as model=nn.ModuleDict(...)"
+            ) from None
 
 
 def is_true_on_any_rank(comm: Group, flag: bool) -> bool:
@@ -70,6 +84,7 @@ class UpdateCheck:
         self._probe = probe
         self._first_step = step
         self._initial = set(probe.digests())
+        self._checked = step, self._initial  # at the last `check_counted`
         self._compares_ranks = compares_ranks and comm.size > 1
         self.next_step = step + FIRST_CHECK if self._compares_ranks else float("inf")
 
@@ -87,13 +102,19 @@ class UpdateCheck:
                 f"model of its own: {HOW_TO_AVERAGE}",
             )
 
-    def check_counted(self, step: int, optimizers: Sequence[Any]) -> None:
-        """Raise UsageError if the weights have moved, although no step was seen. Collective."""
-        if step == self._first_step and is_true_on_any_rank(self._comm, bool(self._find_moved())):
+    def check_counted(self, step: int, optimizers: Sequence[Any], has_batches: bool) -> None:
+        """Raise UsageError if batches have moved the weights without a step. Collective.
+
+        It compares with its last call. has_batches: Whether any has come since the last step.
+        """
+        step_before, before = self._checked
+        _, now = self._checked = step, set(self._probe.digests())
+        has_moved = bool(before) and not now <= before
+        if step == step_before and has_batches and is_true_on_any_rank(self._comm, has_moved):
             raise UsageError(
                 f"the weights change, but {type(optimizers[0]).__name__}.step() is not called, so "
                 "Run cannot count steps or save: give it the optimizer whose step() updates them, "
-                "and call that outside CUDA graphs"
+                "and call that outside CUDA graphs; a new optimizer needs a new Run"
             )
 
     def _find_moved(self) -> set[int]:

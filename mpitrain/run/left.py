@@ -33,13 +33,13 @@ class LeftLoop:
         self._loop: TrainingLoop | None = loop
         self._pid = os.getpid()
         _thread.left = self
-        atexit.register(self._at_exit)
-        exit_hooks.on_shutdown(weakref.WeakMethod(self._at_exit))
+        atexit.register(self.at_exit)
+        exit_hooks.on_shutdown(weakref.WeakMethod(self.at_exit))
 
     def forget(self) -> TrainingLoop | None:
         """Save nothing, and return the loop unless it was forgotten before. Local."""
         loop, self._loop = self._loop, None
-        atexit.unregister(self._at_exit)
+        atexit.unregister(self.at_exit)
         if getattr(_thread, "left", None) is self:
             del _thread.left
         return loop
@@ -66,7 +66,7 @@ class LeftLoop:
                 ResultWarning,
             )
 
-    def _at_exit(self) -> None:
+    def at_exit(self) -> None:
         """In a torch process group, a rank that exits alone would wait until torch's timeout."""
         if os.getpid() != self._pid:
             return

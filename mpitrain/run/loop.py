@@ -167,7 +167,7 @@ class TrainingLoop:
     def _between_epochs(self, is_last: bool) -> None:
         is_at_rest = self._counter.end_batch()
         self._record()
-        self._check.check_counted(self._counter.step, self._run.optimizers)
+        self._check.check_counted(self._counter.step, self._run.optimizers, not is_at_rest)
         # A stream gets its state only in `batches`, where it would undo a call of its `set_epoch`.
         if is_at_rest and not (is_last or self._data.is_stream):
             self._between_steps()
@@ -276,7 +276,8 @@ class TrainingLoop:
         is_due = requests.is_stopping or saves.is_requested or step >= saves.next_save
         if not (is_due or step >= saves.next_snapshot):
             return
-        if not (saves.is_between_rounds or requests.has_stop_waited(ROUND_SECONDS)):
+        is_ready = saves.is_between_rounds and not self._counter.awaits_other_optimizers
+        if not (is_ready or requests.has_stop_waited(ROUND_SECONDS)):
             return
         if requests.is_stopping:
             self.stop()
@@ -295,7 +296,7 @@ class TrainingLoop:
     def _while_idle(self) -> None:
         """Let a program stop that skips all its steps."""
         if self._counter.pending_batches.bit_count() == 1:
-            self._check.check_counted(self._counter.step, self._run.optimizers)
+            self._check.check_counted(self._counter.step, self._run.optimizers, True)
         self.requests.poll()
         if self.requests.is_stopping:
             self._saves.is_current |= self._counter.step == self._saves.step
@@ -374,6 +375,7 @@ class TrainingLoop:
         for optimizer in self._run.optimizers:
             optimizer.zero_grad()
         self._watch.confirm(Update(self._counter.step, 0, -1))
+        self._check.check_counted(self._counter.step, self._run.optimizers, has_batches=False)
         self._epochs = self._data.position.epochs(self._count)
         self._restart_records()
 

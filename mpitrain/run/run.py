@@ -1,5 +1,6 @@
 """`Run`, which a training program holds. `loop` has what it does between the program's steps."""
 
+import atexit
 import numbers
 import os
 import statistics
@@ -31,7 +32,7 @@ from mpitrain.run.metrics import BELOW_LOOP, LoggedValues, Logger, Reporter
 from mpitrain.run.requests import Requests
 from mpitrain.run.saves import Intervals, Saves, find_methods
 from mpitrain.run.steps import StepCounter
-from mpitrain.runtime import launch, records
+from mpitrain.runtime import exit_hooks, launch, records
 from mpitrain.runtime.progress import Progress
 from mpitrain.utils.optimizer_list import members_of
 from mpitrain.utils.protocols import Group
@@ -53,8 +54,9 @@ class Run:
     Args:
         directory: For the checkpoints, the best model and metrics.jsonl; all nodes must share it.
             Default: the run directory of the job.
-        model: The module, plain or wrapped in DDP or FSDP2.
-        optimizer: Its torch optimizer or `DistributedOptimizer`, or a list of them.
+        model: The module, plain or wrapped in DDP or FSDP2. Put several in an `nn.ModuleDict`.
+        optimizer: Its torch optimizer or `DistributedOptimizer`, or a list of them. One that is
+            also in `state` is saved there, per rank.
         scheduler: A learning-rate scheduler, or a list of them. The program steps it.
         scaler: A GradScaler.
         state: Further objects with `state_dict()`, or dicts, by name. Saved per rank.
@@ -120,6 +122,8 @@ class Run:
         names.unwrapped(model)  # raises unless it is a module
         optimizers = _find_optimizers(optimizer)
         checks.check_methods(find_methods(optimizers))
+        optimizer = _outside_state(optimizer, state)
+        checks.check_parameters(model, optimizer)
         self.directory = _choose_directory(directory)
 
         left.finish_latest()
@@ -142,6 +146,8 @@ class Run:
             group, model, optimizers, data, saves, counter, LoggedValues(group), reporter,
             steps=steps, retries=retries, log_every=log_every, has_begun=data.was_loaded,
         )  # fmt: skip
+        self._pid = os.getpid()
+        self._generators = weakref.WeakSet[Generator[Any]]()  # that the program holds
         self._loop: TrainingLoop | None = None
         self._left: left.LeftLoop | None = None
         self._evaluator = Evaluator(group)
@@ -182,7 +188,7 @@ class Run:
         above the batch loop again, and then undoes their effects on all but the model.
         """
         _check_counts(0, count=count)
-        return self._epochs(count, has_tail=True)
+        return self._track(self._epochs(count, has_tail=True))
 
     def _epochs(self, count: int | None, has_tail: bool) -> Generator[int]:
         if self._loop is not None:
@@ -190,6 +196,8 @@ class Run:
         if self._left is not None:
             self._left.forget()  # this loop saves its steps too
         loop = self._loop = TrainingLoop(self._state, count, has_tail)
+        atexit.register(self._at_exit)
+        exit_hooks.on_shutdown(weakref.WeakMethod(self._at_exit))
         try:
             yield from loop.epochs()
         finally:
@@ -198,10 +206,24 @@ class Run:
     def _leave(self, loop: TrainingLoop) -> None:
         if self._loop is loop:
             self._loop = None
+            atexit.unregister(self._at_exit)
         if loop.is_active:
             with suppress(Exception):  # the program's own error may have broken the GPU
                 loop.leave()
             self._left = None if loop.has_control else left.LeftLoop(self._state, loop)
+
+    def _at_exit(self) -> None:
+        """A program that calls `next` still holds its loop, which then counts as left."""
+        if self._loop is not None and os.getpid() == self._pid:
+            self._leave(self._loop)
+            for generator in list(self._generators):  # Python would, once its modules are gone
+                generator.close()
+            if self._left is not None:
+                self._left.at_exit()
+
+    def _track(self, generator: Generator[Any]) -> Iterator[Any]:
+        self._generators.add(generator)
+        return generator
 
     def batches(self, data: Any, global_batch: int | None = None, **options: Any) -> Iterator[Any]:
         """Yield this rank's remaining batches of the epoch, on the model's device.
@@ -222,13 +244,13 @@ class Run:
         """
         options = {"global_batch": global_batch, **options}
         if self._loop is not None:
-            return self._loop.batches(data, options)
+            return self._track(self._loop.batches(data, options))
         if self._state.steps is None:
             raise UsageError(
                 "batches() would never end: call it inside `for epoch in run.epochs(n):`, or give "
                 "Run steps="
             )
-        return self._batches_of_all_epochs(data, options)
+        return self._track(self._batches_of_all_epochs(data, options))
 
     def _batches_of_all_epochs(self, data: Any, options: dict[str, Any]) -> Generator[Any]:
         with closing(self._epochs(None, has_tail=False)) as epochs:
@@ -271,8 +293,8 @@ class Run:
     def add_logger(self, logger: Logger) -> None:
         """Call `logger(means, step)` on rank 0 with what `log` records. Local.
 
-        `wandb.log` and `mlflow.log_metrics` have this signature. A step comes again if a crash or a
-        rollback has undone it. An exception in `logger` is shown once, and training continues.
+        A step comes again if a crash or a rollback has undone it. An exception in `logger` is shown
+        once, and training continues. docs/loggers.md has TensorBoard, MLflow and W&B.
         """
         if not callable(logger):
             raise UsageError(f"logger={logger!r:.60}: give a function of (means, step)")
@@ -404,6 +426,14 @@ def _find_optimizers(optimizer: Any) -> list[Any]:
     if not optimizers or not all(isinstance(each, Optimizer) for each in optimizers):
         raise UsageError(f"optimizer={optimizer!r:.60}: give a torch optimizer, or a list of them")
     return optimizers
+
+
+def _outside_state(optimizer: Any, state: Mapping[str, Any] | None) -> Any:
+    """Return `optimizer` without its members that are in `state`; None if all are."""
+    in_state = set(map(id, state.values())) if isinstance(state, Mapping) else set()
+    members = members_of(optimizer)
+    others = [member for member in members if id(member) not in in_state]
+    return optimizer if len(others) == len(members) else others or None
 
 
 def _choose_directory(directory: Path | None) -> str:

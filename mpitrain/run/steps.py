@@ -34,6 +34,7 @@ class StepCounter:
         self.step = self._step_before = step
         self.is_at_rest = True
         self.pending_batches = 0
+        self._partial_steps = 0  # since all optimizers have stepped in one batch
         self._calls.clear()
         self._scaler_states = self._scaler and scaler_states(self._scaler)
 
@@ -72,6 +73,14 @@ class StepCounter:
         """Whether the batches without a step are too many for an accumulation."""
         return self.pending_batches > max(LEAST_IDLE_BATCHES, 2 * self._most_batches)
 
+    @property
+    def awaits_other_optimizers(self) -> bool:
+        """Whether one has not stepped with the others, and so may hold gradients.
+
+        False if that has lasted too long for an accumulation: they may take turns.
+        """
+        return 0 < self._partial_steps <= LEAST_IDLE_BATCHES
+
     def end_batch(self) -> bool:
         """Note that the program has given control back, and return `is_at_rest`."""
         has_ended_step = bool(self._calls)
@@ -81,6 +90,8 @@ class StepCounter:
         if has_ended_step:
             self._most_batches = max(self._most_batches, self.pending_batches)
             self._step_before, self.pending_batches = self.step, 0
+            is_partial = 0 < len(self._calls) < len(self._optimizers)
+            self._partial_steps = self._partial_steps + 1 if is_partial else 0
             self._calls.clear()
         self.is_at_rest = not self.pending_batches
         return self.is_at_rest

@@ -271,3 +271,32 @@ def test_what_run_cannot_train_rightly_is_refused(comm, shared_path):
     program.data = torch.utils.data.Subset(program.data, range(comm.rank, EPOCH * BATCH))
     with pytest.raises(Disagreement, match="does not train on the data of rank 0"):
         program.train(1)
+
+
+class DividedMomentum(torch.optim.Optimizer):
+    """Each rank keeps the momentum of some parameters, and sends their update."""
+
+    @torch.no_grad()
+    def step(self):
+        comm = mt.init()
+        for number, param in enumerate(self.param_groups[0]["params"]):
+            update, owner = comm.all_reduce(param.grad, "mean"), number % comm.size
+            if comm.rank == owner:
+                update = self.state[param].setdefault("momentum", 0 * update).lerp_(update, 0.1)
+            param -= 0.1 * comm.broadcast(update, owner)
+
+
+def test_an_optimizer_in_state_is_saved_for_each_rank(comm, shared_path):
+    def train(name, steps):
+        model = make_model()
+        optimizer = DividedMomentum(model.parameters(), {})
+        parts = {"model": model, "optimizer": optimizer, "state": {"divided": optimizer}}
+        run = mt.Run(shared_path / name, **parts, steps=steps)
+        for x, y, _ in run.batches(make_data(), BATCH):
+            optimizer.zero_grad()
+            (model(x) - y).square().mean().backward()
+            optimizer.step()
+        return weights_of(model)
+
+    assert not torch.equal(train("twice", 3), whole := train("once", 7))
+    assert torch.equal(train("twice", 7), whole)

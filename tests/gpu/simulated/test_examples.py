@@ -70,7 +70,8 @@ def write_programs(folder):
     for file in (*EXAMPLES.glob("*.*"), *EXAMPLES.parent.glob("*.py")):
         shutil.copy(file, folder)
     for page in PAGES:
-        (folder / f"{page}.py").write_text(blocks(f"{page}.md", "python")[0].text)
+        source = blocks(f"{page}.md", "python")[0].text
+        (folder / f"{page}.py").write_text(source.replace("runs/mine", f"runs/{page}"))
     for name, (old, new) in SHORTER.items():
         source = (folder / name).read_text()
         assert old in source, name

@@ -363,3 +363,43 @@ def test_after_a_crash_a_run_resumes_from_its_snapshot(tmp_path):
     again = start()
     assert again.run.step == 6
     torch.testing.assert_close(again.train(3), plain_torch(3))
+
+
+def test_a_module_outside_the_model_is_refused_before_training(tmp_path):
+    first, second = make_model(), make_model()
+    optimizers = [torch.optim.SGD(each.parameters()) for each in (first, second)]
+    with pytest.raises(UsageError, match="ModuleDict"):
+        mt.Run(tmp_path, model=first, optimizer=optimizers, state={"second": second})
+
+
+def test_an_optimizer_that_replaces_that_of_the_run_is_refused(tmp_path):
+    program = Program(tmp_path)
+
+    def replace(_):
+        program.optimizer = torch.optim.SGD(program.model.parameters(), lr=0.1)
+
+    with pytest.raises(UsageError, match="a new optimizer needs a new Run"):
+        program.train(3, tail=replace)
+    assert program.epochs == [0, 1]
+
+
+@pytest.mark.parametrize("periods", [(1, 4), (2, 3)])
+def test_a_stop_waits_until_no_optimizer_holds_gradients(tmp_path, periods):
+    def train(directory, warned_at=None):
+        model, data = make_model(), make_data(240)
+        optimizers = [torch.optim.SGD(model[i].parameters(), lr=0.01) for i in (0, 3)]
+        run = mt.Run(directory, model=model, optimizer=optimizers)
+        for _ in run.epochs(1):
+            for x, y, _ in run.batches(data, global_batch=4):
+                (model(x) - y).square().mean().backward()
+                for optimizer, period in zip(optimizers, periods, strict=True):
+                    if (run.index + 1) % period == 0:
+                        optimizer.step()
+                        optimizer.zero_grad()
+                if run.index == warned_at:
+                    warn()
+        return weights_of(model)
+
+    with pytest.raises(SystemExit):
+        train(tmp_path / "stopped", warned_at=0)
+    assert torch.equal(train(tmp_path / "stopped"), train(tmp_path / "whole"))

@@ -31,14 +31,15 @@ def ddp(directory):
 
 
 def leaves(directory):
-    """Break after 7 steps, and call nothing more."""
-    mt.init()
+    """Make 7 steps, and call nothing more. Rank 0 still holds its loop at the exit."""
+    comm = mt.init()
     program = Program(directory, distribute=mt.DistributedOptimizer, steps=100)
-    for x, y, _ in program.run.batches(program.data, global_batch=12):
+    batches = program.run.batches(program.data, global_batch=12)
+    for _ in range(7):
+        x, y, _ = next(batches)
         program.loss(x, y, 0, None).backward()
         program.optimizer.step()
-        if program.run.step == 7:
-            break
+    return batches if comm.rank == 0 else None
 
 
 def warned_with_workers(directory):
@@ -55,4 +56,4 @@ def warned_with_workers(directory):
 
 
 if __name__ == "__main__":
-    globals()[sys.argv[1]](sys.argv[2])
+    held = globals()[sys.argv[1]](sys.argv[2])
