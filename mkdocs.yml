@@ -53,6 +53,7 @@ nav:
   - Home: index.md
   - Start:
       - guide.md
+      - run.md
       - cluster.md
       - examples.md
       - contents.md
@@ -61,6 +62,7 @@ nav:
       - jobs.md
       - containers.md
       - checkpoints.md
+      - loggers.md
       - resume.md
       - stopping.md
       - shared-runs.md
