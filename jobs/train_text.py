@@ -58,7 +58,8 @@ def main():
 
     try:
         for read, told in run.batches(train, args.batch * comm.size, seed=args.seed,
-                                      num_workers=args.workers):
+                                      num_workers=args.workers,
+                                      persistent_workers=args.workers > 0):
             run.log(loss=train_step(model, opt, scheduler, read, told))
             if run.step % args.eval_every == 0 and run.step < args.steps:
                 validate(progress, run.step, model, opt, held_out, comm)
@@ -98,7 +99,7 @@ def join_shared_run(args, comm):
         introduce(progress, args, comm, model, text, about, out, 0)
         step, losses, logged = 0, [], run.round
         for step, (read, told) in enumerate(run.batches(sampler, loader), 1):
-            losses.append(train_step(model, opt, scheduler, read, told))
+            losses.append(train_step(model, opt, scheduler, read, told, checked_step=step))
             if run.round != logged:
                 loss = comm.all_reduce(torch.stack(losses), "mean").mean().item()
                 progress.record("step", step=step, loss=loss, rounds=run.round,
@@ -149,12 +150,19 @@ def warm_up_and_cosine(step, steps, least=0.05):
     return least + (1 - least) * 0.5 * (1 + math.cos(math.pi * done))
 
 
-def train_step(model, opt, scheduler, read, told):
-    """Update the model from one batch; return this rank's loss. Collective."""
+def train_step(model, opt, scheduler, read, told, checked_step=None):
+    """Update the model from one batch; return this rank's loss. Collective.
+
+    checked_step: The step's number, in a loop without `mt.Run`. A gradient that is not finite then
+    raises SystemExit on all ranks, and leaves the model untouched.
+    """
     loss = model.loss(read, told)              # read, told: (batch, context) int64
     opt.zero_grad()
     loss.backward()                            # on return, every p.grad is the mean over the ranks
-    opt.clip_grad_norm_(1.0)
+    norm = opt.clip_grad_norm_(1.0)
+    if checked_step and not math.isfinite(norm):
+        raise SystemExit(f"step {checked_step}: loss {loss.item():g}, gradient norm {norm:g}: the "
+                         "job has diverged; lower --lr and start it again")
     opt.step()
     scheduler.step()
     return loss.detach()

@@ -271,6 +271,13 @@ def test_a_run_that_diverges_ends_with_the_step_and_the_remedy(tmp_path):
     assert not list((tmp_path / "checkpoints").glob("step-*.h5"))
 
 
+@pytest.mark.long
+def test_a_job_of_a_shared_run_that_diverges_ends_before_its_round(tmp_path):
+    process = ended(launched(*SMALL[:-1], "--lr=1e30", f"--shared-run={tmp_path}/run", ranks=1))
+    assert process.returncode != 0
+    assert "failed: step 2: loss " in process.err and "diverged; lower --lr" in process.err
+
+
 WRONG = {  # one for each part that refuses; what else they refuse: tests/pure, and tests/mpi
     "--bach=4": "did you mean '--batch'",
     "--data=missing.txt": "no such file",

@@ -20,10 +20,10 @@ hold, steps = int(os.environ.get("HOLD", 0)), itertools.count(1)
 step_of_train_text = train_text.train_step
 
 
-def train_step(*arguments):
+def train_step(*arguments, **options):
     """Wait, then do what train_text does."""
     time.sleep(pace if next(steps) != hold else 1000)
-    return step_of_train_text(*arguments)
+    return step_of_train_text(*arguments, **options)
 
 
 def leave_text():
