@@ -213,10 +213,9 @@ class Directory:
 
 
 def checkpoints_of_run(path):
-    """Return `path`, or its subfolder `checkpoints` if only that holds any."""
+    """Return `path`, or its subfolder `checkpoints` if it has one, and no checkpoints itself."""
     inside = os.path.join(path, "checkpoints")
-    is_inside = os.path.isdir(inside) and Directory(inside).checkpoints()
-    return inside if is_inside and not Directory(path).checkpoints() else path
+    return inside if os.path.isdir(inside) and not Directory(path).checkpoints() else path
 
 
 def _marker(name):
