@@ -117,8 +117,8 @@ class Run:
         comm: Any = None,
     ) -> None:
         _check_counts(1, steps=steps, save_every=save_every, snapshot_every=snapshot_every)
-        _check_counts(1, log_every=log_every or 0)
-        _check_counts(0, retries=-1 if retries is None else retries)
+        _check_count("log_every", log_every, least=1)
+        _check_count("retries", retries, least=0)
         names.unwrapped(model)  # raises unless it is a module
         optimizers = _find_optimizers(optimizer)
         checks.check_methods(find_methods(optimizers))
@@ -228,7 +228,7 @@ class Run:
     def batches(self, data: Any, global_batch: int | None = None, **options: Any) -> Iterator[Any]:
         """Yield this rank's remaining batches of the epoch, on the model's device.
 
-        Outside `epochs`, it goes on through the epochs until the run has its `steps`.
+        Outside `epochs`, it continues through the epochs until the run has its `steps`.
 
         Args:
             data: A dataset with a length. Or a stream: an iterable of this rank's batches that has
@@ -317,8 +317,8 @@ class Run:
         Training then continues as if there had been no evaluation.
 
         A stop ends it within about a second. Below the batch loop, a resume repeats the lines
-        there, so they must not read that loop's variables. Inside the batch loop, a resume goes on
-        with the next batch. The stop waits if that would lose something: a scheduler's step, a
+        there, so they must not read that loop's variables. Inside the batch loop, a resume starts
+        at the next batch. The stop waits if that would lose something: a scheduler's step, a
         change to `state` or `extra`, gradients, or weights that the program has swapped.
 
         Args:
@@ -416,9 +416,15 @@ class Run:
 
 
 def _check_counts(least: int, **counts: object) -> None:
+    """Check those that are not None."""
     for name, value in counts.items():
-        if value is not None and (type(value) is not int or value < least):
-            raise UsageError(f"{name}={value!r}: give an integer, at least {least}")
+        if value is not None:
+            _check_count(name, value, least)
+
+
+def _check_count(name: str, value: object, least: int) -> None:
+    if type(value) is not int or value < least:
+        raise UsageError(f"{name}={value!r}: give an integer, at least {least}")
 
 
 def _find_optimizers(optimizer: Any) -> list[Any]:

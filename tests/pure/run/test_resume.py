@@ -322,6 +322,7 @@ def test_an_optimizer_that_never_steps_is_refused(tmp_path):
         ({"retries": 1.5}, "retries=1.5"),
         ({"optimizer": "adam"}, "optimizer='adam': give a torch optimizer"),
         ({"model": "net"}, "give a torch.nn.Module"),
+        ({"retries": None}, "retries=None: give an integer"),
         ({"snapshot_every": 5}, "local='/dev/shm'"),
         ({"checkpoints": "runs"}, "give an mt.Checkpoints"),
     ],
