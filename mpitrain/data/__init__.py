@@ -467,7 +467,7 @@ class Sampler(torch.utils.data.Sampler):
         return self._draw(epoch, [first])[0]
 
     def _draw(self, epoch, firsts):
-        """Return `_batch` of each of `firsts`. One at a time, they would meet cold caches."""
+        """Return `_batch` of each of `firsts`. All at once is faster than one per step."""
         if self._pace.due:
             self._pace.settle(epoch)
         spans = [self._span(first) for first in firsts]
