@@ -134,6 +134,18 @@ def test_jobs_that_die_at_a_preemption_or_outlast_its_grace_time_are_requeued(sl
     assert "outcome: requeue: preempted" in dies.text() and dies.text().count("outcome: ") == 2
 
 
+def test_a_killed_rank_is_blamed_and_requeues_though_gloo_fails_first(slurm, tmp_path):
+    source = (HERE / "programs" / "killed_ddp.py").read_text()
+    job = submit(slurm, tmp_path, "ddp", source=source, max_requeues=0)
+
+    job.wait("FAILED")
+
+    assert "gloo/transport" in (job.out / "failed.0").read_text(), job.text()
+    verdict, why = job.outcome()
+    assert verdict == "requeue" and why.startswith("rank 1 on node3 was ended by SIGKILL"), why
+    assert "max_requeues=0 is reached" in job.text()
+
+
 def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path):
     def stop(name):
         job = training(slurm, tmp_path, name)

@@ -2,15 +2,9 @@
 
 import re
 
-from mpitrain.cli.launcher.verdict import OF_THE_WORLD
+from mpitrain.runtime.cause import is_program_fault
 from mpitrain.runtime.records import Failure
 
-# torch.distributed and mpi4py report a lost peer like this; gloo raises a plain RuntimeError.
-_COMMUNICATION = re.compile(
-    r"^(?:torch\.distributed\.Dist(?:Backend|Network|Store)Error|mpi4py\.MPI\.Exception"
-    r"|RuntimeError: .*gloo/transport)",
-    re.MULTILINE,
-)
 _FRAME = re.compile(r'^  File ".*", line \d+', re.MULTILINE)
 _ADDRESS = re.compile(r"0x[0-9a-f]{6,}")  # differs between processes
 
@@ -45,7 +39,7 @@ class Exceptions:
 
 
 def _is_of_program(failure: Failure) -> bool:
-    if failure.kind in OF_THE_WORLD or _COMMUNICATION.search(failure.trace):
+    if not is_program_fault(failure):
         return False
     is_bare_exit = not failure.kind and failure.message == f"exit code {failure.code}"
     return failure.step is not None or not is_bare_exit

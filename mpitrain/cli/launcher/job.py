@@ -22,7 +22,7 @@ from mpitrain.cli.launcher.health import Health
 from mpitrain.cli.launcher.logs import Logs
 from mpitrain.cli.launcher.output import Output, Screen
 from mpitrain.cli.launcher.terminal import Terminal
-from mpitrain.runtime import cause, cleanup, launch, records, relay
+from mpitrain.runtime import cause, cleanup, communication_errors, launch, records, relay
 from mpitrain.runtime.preemption import outcome
 from mpitrain.runtime.preemption.signals import WARNINGS
 from mpitrain.utils import filesystem, run_clock
@@ -77,6 +77,9 @@ class Job:
         self.signals = set()    # that have come
         self.interrupted_twice = False
         self.deaths = {}        # rank: its Death, as this process saw it
+        self.reported = {}      # the same of ranks on other hosts, as srun or mpiexec told it
+        self.logged_loss = set()  # the ranks whose output tells of a lost peer
+        self.has_killed = False   # the ranks, after a failure
         self.fault = None       # when it became known that a rank has failed
         self.deadline = None    # (when, code, why): when the launcher will end the job
         self.ending = None      # the same, once it does
@@ -232,7 +235,7 @@ class Job:
             self.records.look(surely=True)
         process = self.records.processes.get(rank)
         status = tree.exit_status(process.pid) if process else None
-        self.deaths[rank] = cause.Death(time.time(), *(status or (0, 0)))
+        self.deaths[rank] = cause.Death(time.time(), *(status or (0, 0)), is_ours=self.has_killed)
         if self.restarts and status and self.fault is None:
             self.ticked = 0.0  # look at once
 
@@ -303,6 +306,7 @@ class Job:
     def _kill_ranks(self):
         """Kill the ranks, which mpiexec would give time to handle SIGTERM, but not mpiexec."""
         if not self.records.finalize_timed_out:
+            self.has_killed = True
             tree.kill(process.pid for process in self.records.processes.values()
                       if tree.is_member(process.pid, self.id))
 
@@ -331,11 +335,21 @@ class Job:
                     self.hidden[key].append(f"[{rank}] {line}")
             if cause.aborts(line):
                 self.aborted = rank
+            if communication_errors.names_lost_peer(line):
+                self.logged_loss.add(rank)
         else:
             if self.printed == len(self.own_lines):
                 self.held_since = run_clock.now()
             self.own_lines.append(line)
             self._note_loss(cause.lost_node(line))
+            if not self.watch and self.ending is None:
+                self._note_report()
+
+    def _note_report(self):
+        """Note the deaths that mpiexec has just told of. Open MPI's sentence takes two lines."""
+        text = " ".join(self.own_lines[-2:])
+        for rank, death in cause.reported_deaths(text, time.time()).items():
+            self.reported.setdefault(rank, death)
 
     def _note_loss(self, host):
         """Tell of a lost node at once: the batch system leaves this process a few seconds."""
@@ -405,8 +419,9 @@ class Job:
             self.first = cause.Cause(None, host, self.lost_nodes[host], "", 0)
             return code or 1
         first = self.hang or cause.first_cause(
-            seen.failures, self.deaths, seen.ended, seen.processes, self._said(), self.aborted,
-            quiet_code=0 if self.ending or self.own_lines else code)
+            seen.failures, self.deaths | self.reported, seen.ended, seen.processes, self._said(),
+            self.aborted, quiet_code=0 if self.ending or self.own_lines else code,
+            logged_loss=self.logged_loss)
         hidden = first and self._hidden_cause(first)
         first = hidden or first
         mark = f"[{first.rank}] " if first and self.prefix else ""

@@ -1,19 +1,18 @@
 """Decide what became of a launch: what its ranks left, and what the launcher saw.
 
 The ranks know best whether all steps are done, unless they fail afterwards. A rank or node that was
-lost is a reason to run the job again, an exception of the program is not.
+lost, or an error of communication, is a reason to run the job again. An exception of the program
+is not.
 """
 
 import uuid
 
 from mpitrain.cli.launcher.output import say
 from mpitrain.runtime import launch, records, relay
-from mpitrain.runtime.cause import SIGNAL
+from mpitrain.runtime.cause import is_program_fault
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.outcome import DIVERGED, DONE, FAILED, REQUEUE, STOP, Outcome
 
-# exceptions that tell of a fault of the world, not of the program
-OF_THE_WORLD = ("Timeout", "PeerFailed", "Broken", SIGNAL)
 NO_CAUSE = "ended with exit code {}; no rank left a cause"
 
 
@@ -128,7 +127,7 @@ def decide(left, code, cause, failures, ended_by_us, asked=None, signalled=False
     text, failure = _text(cause), _failure(cause, failures)
     if failure is None and (cause.code == 0 or cause.code > 128):
         return Outcome(REQUEUE, text)     # it was killed, or is gone with its node
-    if failure is not None and failure.kind in OF_THE_WORLD:
+    if failure is not None and not (is_program_fault(failure) or cause.ended_early):
         return Outcome(REQUEUE, text)
     return Outcome(FAILED, text)
 
