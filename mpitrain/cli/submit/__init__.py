@@ -3,6 +3,7 @@
     plan      what the script holds: values, checked; pure
     restarts  which jobs can restart their ranks and replace nodes
     render    the templates of jobs/, with or without their reasons
+    reply     finds the job's id in what the scheduler prints
     toml      reads the files that hold it
     main      the command: print, or submit
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from mpitrain import config
 from mpitrain.cli.common.args import Parser, check_at_least
-from mpitrain.cli.submit import plan, render, restarts, shared_run
+from mpitrain.cli.submit import plan, render, reply, restarts, shared_run
 from mpitrain.cli.submit.toml import read
 from mpitrain.errors import UsageError
 from mpitrain.utils import resources
@@ -19,7 +19,8 @@ from mpitrain.utils import resources
 SUBMIT = {"slurm": ("sbatch", "--parsable"), "pbs": ("qsub",), "lsf": ("bsub",)}
 AFTER = "--dependency=afterany:{}"
 ARRAY = r"\d+(-\d+(:\d+)?)?(,\d+(-\d+(:\d+)?)?)*(%\d+)?"  # Slurm's own notation
-SUBMIT_SECONDS = 60
+# While the queue is full, sbatch retries for 120 s (Slurm, src/sbatch/sbatch.c, main).
+SUBMIT_SECONDS = 180
 
 
 def main(argv):
@@ -126,24 +127,42 @@ def unused(stem, ending):
 def submit(command, script, scheduler, chain):
     """Submit `script` so many times, each after the one before; print the jobs' names."""
     after = []
-    for _ in range(chain):
-        with open(script if scheduler == "lsf" else "/dev/null", encoding="utf-8") as source:
-            words = [*command, *after, *([] if scheduler == "lsf" else [str(script)])]
-            try:
-                told = subprocess.run(words, stdin=source, capture_output=scheduler != "local",
-                                      text=True, check=False,
-                                      timeout=None if scheduler == "local" else SUBMIT_SECONDS)
-            except FileNotFoundError:
-                raise UsageError(f"{words[0]!r}: no such command here; submit {script} on a login "
-                                 "node, or give the --site of this system") from None
-        if told.returncode and scheduler == "local":
-            return told.returncode  # it has said why
+    for number in range(1, chain + 1):
+        words = [*command, *after, *([] if scheduler == "lsf" else [str(script)])]
+        told = _run(words, script, scheduler)
+        if scheduler == "local":
+            if not told.returncode:  # else it has said why
+                print(f"ended: {script}")
+            return told.returncode
         if told.returncode:
-            raise UsageError(f"{' '.join(words)}: {(told.stderr or '').strip()}")
-        job = (told.stdout or "").strip().partition(";")[0]
-        print(f"submitted {job}: {script}" if job else f"ended: {script}")
+            raise UsageError(f"{' '.join(words)}: {reply.as_text(told.stdout, told.stderr)}")
+        job, message = reply.parse(scheduler, told.stdout, told.stderr)
+        if message:
+            print(message, file=sys.stderr, flush=True)
+        print(f"submitted {job}: {script}" if job else f"submitted: {script}", flush=True)
+        if not job and number < chain:
+            raise UsageError(f"{words[0]} has printed no job id, so the chain ends after {number} "
+                             f"of {chain} jobs; look at {reply.QUEUE[scheduler]!r}")
         after = ["-W", f"depend=afterany:{job}"] if scheduler == "pbs" else [AFTER.format(job)]
     return 0
+
+
+def _run(words, script, scheduler):
+    """Run the command that submits `script`, and return its CompletedProcess."""
+    with open(script if scheduler == "lsf" else "/dev/null", encoding="utf-8") as source:
+        try:
+            return subprocess.run(words, stdin=source, capture_output=scheduler != "local",
+                                  check=False,
+                                  timeout=None if scheduler == "local" else SUBMIT_SECONDS)
+        except FileNotFoundError:
+            raise UsageError(f"{words[0]!r}: no such command here; submit {script} on a login "
+                             "node, or give the --site of this system") from None
+        except subprocess.TimeoutExpired as error:
+            if message := reply.as_text(error.stdout, error.stderr):
+                print(message, file=sys.stderr)
+            raise UsageError(f"{words[0]} has not answered in {SUBMIT_SECONDS} s, but the job may "
+                             f"exist; look at {reply.QUEUE[scheduler]!r} before you submit "
+                             "again") from None
 
 
 def _options(argv):

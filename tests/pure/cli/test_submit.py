@@ -283,6 +283,53 @@ def test_a_pbs_chain_is_submitted_at_once_and_shares_a_run_directory(fake_slurm)
     assert "run_dir=runs/$PBS_JOBNAME" in script.read_text().splitlines()
 
 
+def submit_to_mock(folder, name, code, *options):
+    (folder / "bin" / name).write_text(f'#!/bin/bash\necho "$*" >> calls\n{code}\n')
+    (folder / "bin" / name).chmod(0o755)
+    site = {"sbatch": "lumi", "qsub": "generic-pbs", "bsub": "generic-lsf"}[name]
+    return main([*ASK[1:], "--site", site, "--jobs", str(JOBS), *options])
+
+
+@pytest.mark.parametrize(
+    "name, line, job",
+    [
+        ("sbatch", "7;cluster", "7"),
+        ("sbatch", "Submitted batch job 7 on cluster c", "7"),
+        ("qsub", "7[].pbs-1.site.org", "7[].pbs-1.site.org"),
+        ("bsub", "Job <7> is submitted to default queue <normal>.", "7"),
+    ],
+)
+def test_a_sites_messages_are_shown_and_not_taken_for_the_job(fake_slurm, capsys, name, line, job):
+    code = rf"printf 'Welcome; \xff\n2027\n{line}\n30 hours are left\n'; echo lowered >&2"
+    options = [] if name == "bsub" else ["--chain=2"]
+
+    assert submit_to_mock(fake_slurm, name, code, *options) == 0
+
+    shown = capsys.readouterr()
+    assert all(one.startswith(f"submitted {job}: ") for one in shown.out.splitlines())
+    assert "Welcome; \ufffd\n2027\n30 hours are left\nlowered\n" in shown.err
+    assert not options or f"afterany:{job} " in (fake_slurm / "calls").read_text()
+
+
+@pytest.mark.parametrize(
+    "code, message",
+    [
+        ("echo no such account; echo refused >&2; exit 1", "no such account\nrefused"),
+        ("echo accepted", "no job id, so the chain ends after 1 of 2 jobs"),
+    ],
+)
+def test_a_chain_ends_at_a_reply_without_a_job(fake_slurm, code, message):
+    with pytest.raises(UsageError, match=message):
+        submit_to_mock(fake_slurm, "sbatch", code, "--chain=2")
+    assert len((fake_slurm / "calls").read_text().splitlines()) == 1
+
+
+def test_without_an_answer_the_user_learns_that_the_job_may_exist(fake_slurm, monkeypatch):
+    monkeypatch.setitem(main.__globals__, "SUBMIT_SECONDS", 0.1)
+    with pytest.raises(UsageError, match="the job may exist; look at 'squeue --me'"):
+        submit_to_mock(fake_slurm, "sbatch", "exec sleep 600")
+
+
 def test_a_dry_run_submits_and_writes_nothing(fake_slurm, capsys):
     assert main([*ASK[1:], "--site", "lumi", "--dry-run", "--jobs", str(JOBS)]) == 0
     assert not list(fake_slurm.glob("*.sbatch")) and not (fake_slurm / "calls").exists()
