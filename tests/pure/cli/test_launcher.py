@@ -378,6 +378,32 @@ def test_srun_is_told_the_plugin_of_the_mpi(vendor, plugin):
     assert made.settings == {"SRUN_CPUS_PER_TASK": "4", "OMP_NUM_THREADS": "4"}
 
 
+@pytest.mark.parametrize(
+    "library, inherited, pmi, flags",
+    [
+        (command.Library("Open MPI", (5, 0), ""), "pmi2", "", ["--mpi=pmix"]),
+        (command.Library("Open MPI", (5, 0), ""), "pmix_v4", "", []),
+        (command.Library("Open MPI", (4, 1), ""), "pmi2", "", []),
+        (command.Library("MPICH", (5, 0), ""), "pmix_v5", "", ["--mpi=pmi2"]),
+        (command.Library("MPICH", (5, 0), "", pmix=True), "pmix", "", []),
+        (command.Library("MPICH", (5, 0), ""), "cray_shasta", "", []),
+        (command.Library("Intel MPI", (2021,), ""), "pmix", "/lib/libpmi2.so", ["--mpi=pmi2"]),
+        (command.Library("Intel MPI", (2021,), ""), "pmix", "/lib/libpmix.so", []),
+        (command.Library("Intel MPI", (2021,), ""), "pmi2", "", ["--mpi=pmi2"]),
+    ],
+)
+def test_in_a_step_a_plugin_that_cannot_work_is_replaced(
+    monkeypatch, library, inherited, pmi, flags
+):
+    def mpi_flags(in_step):
+        allocation = launch.Allocation("7", 2, 8, "", inherited, pmi, in_step=in_step)
+        argv = command.slurm("srun", library, 8, ["prog"], allocation).argv
+        return [word for word in argv if word.startswith("--mpi=")]
+
+    monkeypatch.setattr(command, "pmi2_library", lambda srun: "libpmi2.so")
+    assert mpi_flags(in_step=True) == flags and mpi_flags(in_step=False) == []
+
+
 def test_what_the_user_has_set_wins_and_a_ranks_own_variables_are_left_out():
     theirs = {
         "OMPI_MCA_btl": "tcp,self",
