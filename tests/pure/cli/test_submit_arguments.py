@@ -133,6 +133,21 @@ def test_a_container_gets_the_hosts_gpus_and_one_namespace(
     assert given[given.index("--bind") + 2 : given.index("train.sif")] == expected
 
 
+@pytest.mark.parametrize("own, expected", [({}, "native"), ({"PMIX_MCA_psec": "munge"}, "munge")])
+def test_a_containers_pmix_does_not_look_for_munge_unless_told(environ, capsys, own, expected):
+    Path("run.toml").write_text('name = "a"\nprogram = ["train.py"]\nrun_dir = "run"')
+    for name, code in {"srun": 'echo "$PMIX_MCA_psec" > given', "apptainer": ""}.items():
+        Path(name).write_text(f"#!/bin/bash\n{code}\n")
+        Path(name).chmod(0o755)
+    main(["submit", "run.toml", "--site=generic-ethernet", "--kind=apptainer", "--print"])
+    Path("script").write_text(capsys.readouterr().out)
+    environ.pop("PMIX_MCA_psec", None)
+
+    subprocess.run(["bash", "script"], env=environ | own, timeout=60, check=True)
+
+    assert Path("given").read_text().strip() == expected
+
+
 def test_a_module_may_be_joined_to_its_option():
     assert launcher._options(["-n", "1", "-mmodule", "a", "-n"]).module == ["module", "a", "-n"]
 
