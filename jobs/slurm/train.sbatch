@@ -109,20 +109,30 @@ rm -f "$run_dir/stop" "$run_dir/outcome"
 [[ $restarted == yes ]] || replace batch-job ${job_ids:+"$job_ids"} "$SLURM_JOB_ID" || true
 follow_slurm
 
-again() {  # run the job again, from the newest checkpoint
+exit_if_stopped() {
     follow_slurm
     if stop_asked || [[ $fate == cancelled ]]; then
         set_outcome stop "${fate:-asked to stop}"
         exit 76
     fi
+}
+again() {  # run the job again, from the newest checkpoint
+    exit_if_stopped
     if ((${SLURM_RESTART_COUNT:-0} >= max_requeues)); then
         echo "not requeued: max_requeues=$max_requeues is reached"
         exit 76
     fi
     trap "" TERM
-    if [[ $fate != "requeued by Slurm" ]]; then
-        scontrol requeue "$job" || echo "not requeued: submit a new job to resume"
-    fi
+    local pauses=(5 15 30)
+    until [[ $fate == "requeued by Slurm" ]] || scontrol requeue "$job"; do
+        if [[ -z ${pauses[0]:-} ]]; then
+            echo "not requeued: submit a new job to resume"
+            break
+        fi
+        sleep "${pauses[0]}"
+        pauses=("${pauses[@]:1}")
+        exit_if_stopped
+    done
     if [[ -s $run_dir/exclude ]]; then
         bad=$(paste -sd, "$run_dir/exclude")
         [[ ! $shown =~ \ ExcNodeList=([^ \(]+) ]] || bad=${BASH_REMATCH[1]},$bad

@@ -184,6 +184,39 @@ def test_the_log_says_that_the_job_stopped_on_request(start):
     assert "outcome: stopped on request; saved after step 5\n" in log[0]
 
 
+# It fails to requeue while there is a file `busy`, and shows the job as the file `shown` says.
+BUSY_SCONTROL = """#!/bin/bash
+[[ $1 != show ]] || exec cat shown
+echo "$*" >> requeued
+[[ ! -e busy ]]
+"""
+
+
+@pytest.mark.parametrize(
+    "meanwhile, requests, code",
+    [
+        ("rm busy", 2, 75),
+        ("true", 4, 75),
+        ("echo Restarts=1 > shown", 1, 75),  # only the answer was lost
+        ("echo JobState=COMPLETING > shown", 1, 76),  # scancel
+    ],
+)
+def test_a_failed_requeue_is_repeated_while_it_is_needed(
+    start, tmp_path, meanwhile, requests, code
+):
+    (tmp_path / "scontrol").write_text(BUSY_SCONTROL)
+    (tmp_path / "shown").write_text("JobState=RUNNING\n")
+    (tmp_path / "busy").touch()
+    (tmp_path / "sleep").write_text(f"#!/bin/bash\n{meanwhile}\n")
+    (tmp_path / "sleep").chmod(0o755)
+
+    process = start(OUTCOME="requeue")
+    log = process.communicate(None, PATIENCE)[0]
+
+    assert process.returncode == code and requeued(tmp_path) == ["requeue 7"] * requests
+    assert ("not requeued" in log) == (meanwhile == "true")
+
+
 def test_a_run_is_not_restarted_for_ever(start, tmp_path):
     assert start(OUTCOME="requeue", SLURM_RESTART_COUNT="1000").wait(PATIENCE) == 76
     assert requeued(tmp_path) == []
