@@ -17,7 +17,7 @@ class ByHand(Device):
     def host(self, flat):
         return torch.zeros_like(flat)
 
-    def give_back(self, host, after):
+    def give_back(self, host, after, on_current):
         self.returned = after
 
     def record(self):
@@ -29,13 +29,13 @@ class ByHand(Device):
         return self.events[-1]
 
     def copy_in(self, flat, host, copies, after):
-        self.log.append(f"in {copies[0].host}")
+        self.log.append(f"in {copies[0].device}")
         return self.event()
 
     def copy_out(self, flat, host, copies, after):
         if self.fails:
             raise RuntimeError(self.fails)
-        self.log.append(f"out {copies[0].host}")
+        self.log.append(f"out {copies[0].device}")
         return self.event()
 
     def ended(self, event):

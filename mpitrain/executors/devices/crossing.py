@@ -100,24 +100,27 @@ class Crossing(Delivered):
         super().__init__(work, device)
         self._segments = segments
         self._source, self._target = source, target
-        self._host_in = device.host(source)
-        self._host_out = self._host_in if target is source else device.host(target)
+        self._hosts = [self._borrow(segment.count) for segment in segments]  # (in, out) of each
         self._produced = device.record()
-        self._arrivals = [device.copy_in(source, self._host_in, segment.inward, self._produced)
-                          for segment in segments]
+        self._arrivals = [device.copy_in(source, host_in, segment.inward, self._produced)
+                          for segment, (host_in, _) in zip(segments, self._hosts, strict=True)]
         self._operations = ()
         self._next = 0
         self._inner = None  # the operation under way, on segment `_next`
-        self._left = []     # (segment, gate before it or None) whose copies out were put off
+        self._left = []     # (number of a segment, its gate or None) whose copies out were put off
         self._gates = None  # of the segments to come, once a stream waits for them
+
+    def _borrow(self, count):
+        """Return the host memory into which a segment is copied, and that from which it returns."""
+        host_in = self.device.host(self._source[:count])
+        if self._target is self._source:
+            return host_in, host_in
+        return host_in, self.device.host(self._target[:count])
 
     def fill(self, make):
         """Let operation i be make(i, address, target address, keep), in host memory."""
-        size = self._host_in.element_size()
-        self._operations = [
-            make(i, self._host_in.data_ptr() + segment.begin * size,
-                 self._host_out.data_ptr() + segment.begin * size, (self._host_in, self._host_out))
-            for i, segment in enumerate(self._segments)]
+        self._operations = [make(i, host_in.data_ptr(), host_out.data_ptr(), (host_in, host_out))
+                            for i, (host_in, host_out) in enumerate(self._hosts)]
         return self
 
     @property
@@ -148,7 +151,7 @@ class Crossing(Delivered):
             return False
         self._inner, self.run = None, None
         if self._gates is None:
-            self._left.append((self._segments[self._next], None))
+            self._left.append((self._next, None))
             if self.device.at_hand():
                 self._copy_out(self._produced)
         elif self._gates:  # else they were given up
@@ -180,15 +183,16 @@ class Crossing(Delivered):
         With the engine's lock, so without a call of the driver.
         """
         if self._gates is None and self.ask(self.device.may_shut):
-            coming = self._segments[self._next:]
+            coming = range(self._next, len(self._segments))
             self._gates = deque(self.device.shut() for _ in coming)
             self._left.extend(zip(coming, self._gates, strict=True))
         return self._gates is not None
 
     def give_up(self):
         """The engine is broken: let go of a stream that waits, with numbers that are none."""
-        if self._gates and self._host_out.is_floating_point():
-            self._host_out.fill_(nan)
+        if self._gates and self._target.is_floating_point():
+            for _, host_out in self._hosts[self._next:]:
+                host_out.fill_(nan)
         while self._gates:
             self.device.open(self._gates.popleft())
 
@@ -197,11 +201,15 @@ class Crossing(Delivered):
         if self._left and after is None and self.event is not None:
             self.ask(self.device.order, self.event)  # after it, `event` must tell of all copies
         while self._left:
-            segment, gate = self._left.pop(0)
+            number, gate = self._left.pop(0)
+            host_in, host_out = self._hosts[number]
             if gate is not None:
                 self.ask(self.device.enqueue, gate, self._arrivals[-1])
-            self.event = self.ask(self.device.copy_out, self._target, self._host_out,
-                                  segment.outward, after)
+            self.event = self.ask(self.device.copy_out, self._target, host_out,
+                                  self._segments[number].outward, after)
+            # Behind a gate the transfer may still run, but it ends before the event does.
+            for host in (host_in,) if host_out is host_in else (host_in, host_out):
+                self.device.give_back(host, self.event, on_current=after is None)
 
     def leave(self):
         """It has ended for the engine."""
@@ -209,12 +217,8 @@ class Crossing(Delivered):
         self._operations = ()
 
     def _release(self):
-        """Give the host memory back; torch lends it to others only when the copies have ended."""
-        if self._host_in is None:
-            return
+        """Let go of the tensors, once all copies out have begun."""
         self._operations = self._operations[-1:]
         for operation in self._operations:
             operation.keep = None
-        for host in {id(host): host for host in (self._host_in, self._host_out)}.values():
-            self.device.give_back(host, self.event)
-        self._host_in = self._host_out = self._source = self._target = None
+        self._hosts = self._source = self._target = None

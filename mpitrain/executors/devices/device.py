@@ -20,6 +20,7 @@ from typing import Protocol
 
 from mpitrain.errors import UsageError
 from mpitrain.executors.devices import cuda_ipc
+from mpitrain.executors.devices.pinned_pool import PinnedPool
 from mpitrain.utils import gpu_threads
 from mpitrain.utils.log import note
 
@@ -66,10 +67,16 @@ class Device(Protocol):
     """
 
     def host(self, flat):
-        """Return an uninitialised host tensor as long as `flat`, fit to be copied to and from."""
+        """Return an uninitialised host tensor as long as `flat`, fit to be copied to and from.
 
-    def give_back(self, host, after):
-        """Take back what `host` returned; it is needed until the event `after` has ended."""
+        It may be in use until the next copy in has ended, even an empty one.
+        """
+
+    def give_back(self, host, after, on_current):
+        """Take back what `host` returned; it is needed until the event `after` has ended.
+
+        on_current: whether that event is on the current stream, and not on that of the copies out.
+        """
 
     def record(self):
         """Return an event that ends when all that the current stream was given so far has ended."""
@@ -128,8 +135,9 @@ class Device(Protocol):
         """Say whether the current stream may wait for the host.
 
         Where `mpitrain tune` has found so, `gates` needs stream() -> what tells the current stream
-        from others; signal(address): the stream of the copies in sets that 32-bit word of pinned
-        memory to 1; call(function, address): the current stream has the host call it, in C.
+        from others; words(count) -> so many int32 zeros in pinned memory; signal(address): the
+        stream of the copies in sets that word to 1; call(function, address): the current stream
+        has the host call it, in C.
         """
         return False
 
@@ -148,13 +156,34 @@ class TorchDevice(Device):
         self._outward = self._module.Stream(device)
         self._folding = self._module.Stream(device)
         self._opened = {}  # memory of other processes: see `cuda_ipc.find`
+        self._pool = PinnedPool(self._pin, self._may_reuse)
 
     def host(self, flat):
-        with self._module.device(self._where):  # the allocator queries events
-            return self._torch.empty(flat.numel(), dtype=flat.dtype, device="cpu", pin_memory=True)
+        with self._module.device(self._where):  # the pool queries events
+            return self._pool.lend(flat.numel(), flat.dtype)
 
-    def give_back(self, host, after):
-        """Nothing: torch lends pinned memory again only when the copies have ended."""
+    def give_back(self, host, after, on_current):
+        stream = self._module.current_stream(self._where) if on_current else self._outward
+        self._pool.give_back(host, (stream, after))
+
+    def _pin(self, nbytes):
+        with self._torch.inference_mode(False):  # it also serves calls outside of that mode
+            return self._torch.empty(nbytes, dtype=self._torch.uint8, device="cpu", pin_memory=True)
+
+    def _may_reuse(self, last_copy):
+        """Say whether later copies in may overwrite what a copy out reads; if so, they follow it.
+
+        So a host that runs ahead pins no more. The next copy in waits for the current stream
+        anyway, and the outward stream holds only copies that are ready. Any other stream may have
+        much to do first, or stand at a gate.
+        """
+        stream, event = last_copy
+        if event.query():
+            return True
+        if stream not in (self._outward, self._module.current_stream(self._where)):
+            return False
+        self._inward.wait_event(event)
+        return True
 
     def record(self):
         stream = self._module.current_stream(self._where)
@@ -245,6 +274,10 @@ class TorchDevice(Device):
 
     def stream(self):
         return self._module.current_stream(self._where).cuda_stream
+
+    def words(self, count):
+        with self._module.device(self._where):
+            return self._pin(4 * count).view(self._torch.int32).zero_()
 
     def signal(self, address):
         with self._context():

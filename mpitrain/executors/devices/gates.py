@@ -74,11 +74,9 @@ class Gates:
     """Stands for `device` where a Crossing copies, and lets streams wait for the host."""
 
     def __init__(self, device, library):
-        import torch
-
         self._device = device
         self._library = library
-        self._words = device.host(torch.empty(WORDS, dtype=torch.int32, device="cpu")).zero_()
+        self._words = device.words(WORDS)
         self._seen = self._words.numpy()
         self._numbers = itertools.count()
         self._shut = []       # words of gates

@@ -32,9 +32,8 @@ def between_windows(work, span, parts, rank, size):
     meeting = _meeting(rank, size)
 
     def make(number, address, target, windows):
-        segment, plan = parts[number]
-        window = windows[0][segment.begin:segment.begin + segment.count]
-        return Mapped(crossing, window, plan, meeting)
+        _, plan = parts[number]
+        return Mapped(crossing, windows[0], plan, meeting)
     return crossing.fill(make)
 
 

@@ -7,8 +7,8 @@ copies is a `device`; who puts it in order is `crossing`.
     transfer        T0 T1 T2 T3          one after the other, each as a collective of its own
     device out         O0 O1 O2 O3
 
-In host memory a segment is contiguous and begins where the one before it ends. Where each rank has
-a chunk of its own (reduce-scatter, all-gather, all-to-all), a segment holds a part of every chunk:
+Each segment has contiguous host memory of its own. Where each rank has a chunk of its own
+(reduce-scatter, all-gather, all-to-all), a segment holds a part of every chunk:
 
     device    a a a a b b b b c c c c          host    a a b b c c | a a b b c c
 
@@ -27,7 +27,7 @@ CHUNKED = ("reduce_scatter", "all_gather", "all_to_all")
 
 
 class Copy(NamedTuple):
-    """`count` elements, at `device` in device memory and at `host` in host memory."""
+    """`count` elements, at `device` in device memory and at `host` in the segment's host memory."""
 
     device: int
     host: int
@@ -37,11 +37,10 @@ class Copy(NamedTuple):
 class Segment(NamedTuple):
     """One part of the whole; all numbers are of elements.
 
-    begin, count: where it lies in host memory; bounds: of the ranks' chunks in it, from `begin` on,
-    None where chunks have no owners; inward, outward: the Copies to host memory and back.
+    count: its length in host memory; bounds: of the ranks' chunks in it, None where chunks have no
+    owners; inward, outward: the Copies to host memory and back.
     """
 
-    begin: int
     count: int
     bounds: tuple | None
     inward: tuple
@@ -59,8 +58,7 @@ def segments(collective, count, itemsize, rank, size, root=0, bounds=None, nbyte
         return _chunked(collective, count, size, bounds and tuple(bounds), number, rank)
     leaves = collective != "broadcast" or rank == root
     returns = collective == "all_reduce" or (rank == root) == (collective == "reduce")
-    return tuple(Segment(lo, hi - lo, None, _one(lo, lo, hi - lo, leaves),
-                         _one(lo, lo, hi - lo, returns))
+    return tuple(Segment(hi - lo, None, _one(lo, 0, hi - lo, leaves), _one(lo, 0, hi - lo, returns))
                  for lo, hi in pairwise(chunk_bounds(count, number)))
 
 
@@ -69,18 +67,17 @@ def _chunked(collective, count, size, bounds, number, rank):
     """Cut every rank's chunk in `number` parts; part s of all chunks is segment s."""
     bounds = bounds or chunk_bounds(count, size)
     parts = [chunk_bounds(hi - lo, number) for lo, hi in pairwise(bounds)]
-    found, begin = [], 0
+    found = []
     for s in range(number):
         own = tuple(accumulate((part[s + 1] - part[s] for part in parts), initial=0))
-        copies = [_one(bounds[r] + part[s], begin + own[r], part[s + 1] - part[s])
+        copies = [_one(bounds[r] + part[s], own[r], part[s + 1] - part[s])
                   for r, part in enumerate(parts)]
         mine = copies[rank]
         every = _joined(copy for piece in copies for copy in piece)
         others = _joined(copy for r, piece in enumerate(copies) if r != rank for copy in piece)
         inward, outward = {"reduce_scatter": (every, mine), "all_gather": (mine, others),
                            "all_to_all": (every, every)}[collective]
-        found.append(Segment(begin, own[-1], own, inward, outward))
-        begin += own[-1]
+        found.append(Segment(own[-1], own, inward, outward))
     return tuple(found)
 
 

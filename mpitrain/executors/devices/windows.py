@@ -42,7 +42,7 @@ class Windows:
         self._lent[id(part)] = part, window
         return part
 
-    def give_back(self, part, after):
+    def give_back(self, part, after, on_current):
         """Let others have what `host` returned once the event `after` has ended."""
         _, window = self._lent.pop(id(part))
         self._free.append((window, after))

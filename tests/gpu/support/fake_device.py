@@ -132,8 +132,11 @@ class FakeDevice(devices.Device):
     def address(self, flat):
         return _raw(flat).data_ptr()  # for an MPI that takes such pointers
 
-    def give_back(self, host, after):
+    def give_back(self, host, after, on_current):
         pass
+
+    def words(self, count):
+        return torch.zeros(count, dtype=torch.int32)
 
     def stream(self):
         return self.current.name

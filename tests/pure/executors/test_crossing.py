@@ -120,7 +120,7 @@ def test_host_memory_is_given_back_with_the_last_copy_out():
     work = cross(engine, device, [opened(), opened()])
     work.wait()
     gc.collect()
-    assert [one() for one in lent] == [None]
+    assert [one() for one in lent] == [None, None]
     assert device.returned is device.events[-1]
     assert work.done()
     engine.close()

@@ -19,7 +19,7 @@ def staged(collective, ranks, root, bounds, nbytes):
     ]
     after = [list(values) for values in ranks]
     for parts in zip(*plans, strict=True):
-        hosts = [[None] * (part.begin + part.count) for part in parts]
+        hosts = [[None] * part.count for part in parts]
         for host, part, values in zip(hosts, parts, ranks, strict=True):
             for copy in part.inward:
                 host[copy.host : copy.host + copy.count] = values[copy.device :][: copy.count]
@@ -32,22 +32,21 @@ def staged(collective, ranks, root, bounds, nbytes):
 
 def exchange(collective, hosts, part, root):
     """Do `collective` to one segment of all ranks' host memory, by its definition."""
-    lo, hi = part.begin, part.begin + part.count
-    before = [host[lo:hi] for host in hosts]
+    before = [host[:] for host in hosts]
     for rank, host in enumerate(hosts):
         if collective in ("all_reduce", "reduce", "reduce_scatter"):
-            host[lo:hi] = [sum(column) for column in zip(*before, strict=True)]
+            host[:] = [sum(column) for column in zip(*before, strict=True)]
         elif collective == "broadcast":
-            host[lo:hi] = before[root]
+            host[:] = before[root]
         elif collective == "all_gather":
-            host[lo:hi] = [
+            host[:] = [
                 before[owner][i]
                 for owner in range(len(hosts))
                 for i in range(part.bounds[owner], part.bounds[owner + 1])
             ]
         else:
             width = part.count // len(hosts)
-            host[lo:hi] = [x for values in before for x in values[rank * width :][:width]]
+            host[:] = [x for values in before for x in values[rank * width :][:width]]
 
 
 def direct(collective, ranks, root, bounds):
@@ -129,4 +128,4 @@ def test_a_collective_in_one_segment_takes_one_copy_each_way():
 
 def test_an_empty_collective_has_a_segment_and_no_copies():
     (part,) = segments("all_reduce", 0, ITEM, 0, 2)
-    assert part == (0, 0, None, (), ())
+    assert part == (0, None, (), ())

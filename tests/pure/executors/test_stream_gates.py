@@ -31,8 +31,8 @@ class Streams(ByHand):
 
     name = "one"
 
-    def host(self, flat):
-        return torch.zeros(flat.shape, dtype=flat.dtype)
+    def words(self, count):
+        return torch.zeros(count, dtype=torch.int32)
 
     def stream(self):
         return self.name
