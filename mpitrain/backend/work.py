@@ -17,7 +17,7 @@ from torch.distributed import DistBackendError
 
 from mpitrain.errors import Error, Timeout, UsageError
 from mpitrain.executors.engine.seat import HelperThread
-from mpitrain.utils import gpu_threads, torch_compat
+from mpitrain.utils import cpu_share, gpu_threads, torch_compat
 
 Finish = Callable[[], object] | None  # puts the result in place when the operation has completed
 _error_classes: dict[type[Error], type[Error]] = {}
@@ -289,6 +289,7 @@ class CallbackThread(HelperThread):
         self._waits: list[None] = []
         self.start()
 
+    @cpu_share.all_cores()
     def run(self) -> None:
         while True:
             self._run(self.tasks.get())

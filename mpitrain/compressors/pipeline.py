@@ -29,7 +29,7 @@ import torch
 from mpitrain import trace
 from mpitrain.compressors.protocol import Request
 from mpitrain.compressors.stats import Meter, Route
-from mpitrain.utils import gpu_threads
+from mpitrain.utils import cpu_share, gpu_threads
 from mpitrain.utils.gpu_streams import side_stream_if_any
 from mpitrain.utils.protocols import Channel, wait_for_transfer
 
@@ -170,6 +170,7 @@ class Pipeline:
         self._join()
         inference = torch.is_inference_mode_enabled()
 
+        @cpu_share.all_cores()
         def run() -> None:
             try:
                 if self._stream is not None:

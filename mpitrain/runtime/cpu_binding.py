@@ -10,7 +10,6 @@ GNU's runtime reads the mask once, when `import torch` loads it. Hence there are
 """
 
 import contextlib
-import ctypes
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence
@@ -18,9 +17,9 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from mpitrain.utils import processes
+from mpitrain.utils import cpu_share, processes
+from mpitrain.utils.cpu_share import Mask
 
-Mask = frozenset[int]
 POLICIES = ("true", "close", "spread", "primary", "master")  # of OMP_PROC_BIND
 ABSTRACT_PLACES = r"(threads|cores|ll_caches|numa_domains|sockets)\s*(\(\s*\d+\s*\))?"
 TOPOLOGY = Path("/sys/devices/system/cpu")
@@ -129,7 +128,7 @@ def current(variables: Mapping[str, str]) -> Binding:
     mask = frozenset(os.sched_getaffinity(0))
     if not is_requested(variables):
         return Binding(mask, False, False)
-    places = _openmp_places()
+    places = cpu_share.openmp_places()
     if not places:
         return Binding(mask, True, False)
     if mask != places[0]:  # the program has bound itself since
@@ -146,27 +145,8 @@ def bind(bindings: Sequence[Binding], local_rank: int) -> bool:
     if share == own.mask:
         return False
     _move_threads(share)
+    cpu_share.assign(share)
     return True
-
-
-def _openmp_places() -> list[Mask]:
-    """Return the places of GNU's OpenMP, if it is loaded. Other runtimes bind at their first use.
-
-    Wheels bring their own copies, of which only the first has seen the whole mask.
-    """
-    found: list[list[Mask]] = [[]]
-    with contextlib.suppress(OSError, AttributeError):
-        mapped = Path("/proc/self/maps").read_text(errors="surrogateescape")
-        for path in set(re.findall(r" (/.*/libgomp[^/\s]*)$", mapped, re.MULTILINE)):
-            library = ctypes.CDLL(path, os.RTLD_NOLOAD)
-            found.append([_place(library, n) for n in range(library.omp_get_num_places())])
-    return max(found, key=len)
-
-
-def _place(library: ctypes.CDLL, number: int) -> Mask:
-    cpus = (ctypes.c_int * library.omp_get_place_num_procs(number))()
-    library.omp_get_place_proc_ids(number, cpus)
-    return frozenset(cpus)
 
 
 def _move_threads(share: Collection[int]) -> None:

@@ -1,17 +1,15 @@
 """A few threads that share a list of work: for calls that give up the GIL, reads and checksums."""
 
-import os
 import threading
 
-from mpitrain.utils import gpu_threads
+from mpitrain.utils import cpu_share, gpu_threads
 
 MOST = 4  # threads a rank: two use up what a core can read, the rest is for file systems that wait
 
 
 def spare(local_size):
     """Return how many threads this rank may use, with so many ranks on its node."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
-    return max(1, min(MOST, cores // local_size))
+    return max(1, min(MOST, len(cpu_share.find()) // local_size))
 
 
 def share(items, work, threads=1):
@@ -22,6 +20,7 @@ def share(items, work, threads=1):
     """
     items, lock, errors = iter(items), threading.Lock(), []
 
+    @cpu_share.all_cores()
     def run():
         try:
             while not errors:

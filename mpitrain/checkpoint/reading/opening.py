@@ -29,7 +29,7 @@ from mpitrain.checkpoint.writing.interpreter import command, stop_signals_blocke
 from mpitrain.checkpoint.writing.sharded import shard_name
 from mpitrain.config import child_environment
 from mpitrain.errors import Damaged
-from mpitrain.utils import run_clock
+from mpitrain.utils import cpu_share, run_clock
 
 SECONDS = 120            # of CPU time until a listing is given up
 WALL_SECONDS = 600       # the same, waiting for the file system included
@@ -224,7 +224,7 @@ class Lister:
             _ended(self._process)
         self._begun = path, state
         one = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-        with stop_signals_blocked():
+        with stop_signals_blocked(), cpu_share.all_cores():
             self._process = subprocess.Popen(  # threads' stacks would count against MEMORY
                 command(code, path), env=child_environment(**one), stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE, stderr=subprocess.PIPE)

@@ -9,6 +9,7 @@ import threading
 from mpitrain.checkpoint.agree import described
 from mpitrain.checkpoint.storage import files
 from mpitrain.checkpoint.storage.directory import LOG
+from mpitrain.utils import cpu_share
 
 
 class Removal:
@@ -23,7 +24,7 @@ class Removal:
 
     def run(self, work):
         """Call work() in a thread that `wait` joins."""
-        thread = threading.Thread(target=work)
+        thread = threading.Thread(target=cpu_share.all_cores()(work))
         try:
             thread.start()
         except RuntimeError:  # no more threads may be made

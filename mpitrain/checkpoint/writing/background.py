@@ -27,7 +27,7 @@ from mpitrain.config import child_environment, environment
 from mpitrain.errors import Diverged
 from mpitrain.runtime import exit_hooks
 from mpitrain.runtime.preemption import outcome
-from mpitrain.utils import memfile
+from mpitrain.utils import cpu_share, memfile
 from mpitrain.utils.log import write_line
 
 POLL = 0.05     # seconds between two looks at a save that is under way
@@ -53,7 +53,7 @@ class Background:
             self.close()
             mine, theirs = socket.socketpair()
             attempt = fence.own_attempt()
-            with theirs, stop_signals_blocked():
+            with theirs, stop_signals_blocked(), cpu_share.all_cores():
                 self._process = subprocess.Popen(
                     command(BOOT, str(theirs.fileno()), json.dumps(attempt)),
                     pass_fds=[theirs.fileno()],

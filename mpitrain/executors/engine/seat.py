@@ -20,7 +20,7 @@ from math import inf
 from threading import get_ident
 
 from mpitrain.executors.engine.lock import Lock
-from mpitrain.utils import gpu_threads, run_clock
+from mpitrain.utils import cpu_share, gpu_threads, run_clock
 
 SLICE = 0.1  # seconds: the longest stay in a poll, so that Python signal handlers run
 PAUSE_TIMEOUT = 10  # seconds: a finalizer in the background thread may need a lock of the caller
@@ -212,6 +212,7 @@ class Seat:
             if self.driver is None and not self.claims and self.busy():
                 self.call()
 
+    @cpu_share.all_cores()
     def _drive_in_background(self):
         with self.lock:
             while not self._closing:

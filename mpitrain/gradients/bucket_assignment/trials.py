@@ -28,6 +28,7 @@ from mpitrain import trace
 from mpitrain.gradients.arena import cut_at
 from mpitrain.gradients.bucket_assignment import fusion, prices, remembered
 from mpitrain.gradients.schedule import TABLE
+from mpitrain.utils import cpu_share
 
 LEARN = 5          # steps before the plan: the first learns the order, the others when
 ROUNDS, TURN = 4, 3     # turns of each layout, and steps of a turn; one more before is not timed
@@ -41,7 +42,7 @@ STAY = 32          # a wish is 1 + the number of a layout, and so many more if i
 
 def crowded(ranks):
     """Say whether so many ranks of this node, with their threads, fill its cores. Local."""
-    mine = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else inf
+    mine = len(cpu_share.find()) or inf
     threads = torch.get_num_threads()
     return threads >= mine or ranks * threads >= (os.cpu_count() or 1)
 

@@ -24,7 +24,7 @@ from mpitrain.synchronizers.local_steps.local_base import LocalMethod
 from mpitrain.synchronizers.local_steps.rank_status import StatusExchange, Summary
 from mpitrain.synchronizers.local_steps.replica import PART_BYTES
 from mpitrain.synchronizers.rounds import Tools
-from mpitrain.utils import gpu_threads
+from mpitrain.utils import cpu_share, gpu_threads
 
 ROUND_STEPS = 64  # of the fastest rank between two control all-reduces
 TRAINING, WAITING, DONE = range(3)  # phases of a rank; DONE: out of batches
@@ -123,6 +123,7 @@ class BackgroundThread:
         if self._thread is not None and self._error is None:  # the other ranks still need it
             self.stop(done=True)
 
+    @cpu_share.all_cores()
     def _run(self) -> None:
         try:
             self._poll_until_stopped()

@@ -8,6 +8,7 @@ import pytest
 
 from mpitrain.runtime import cpu_binding
 from mpitrain.runtime.cpu_binding import Binding
+from mpitrain.utils import cpu_share
 
 CLOSE = {"OMP_PROC_BIND": "close"}
 SRUN = {**CLOSE, "SLURM_CPU_BIND_TYPE": "mask_cpu:"}
@@ -92,7 +93,7 @@ def test_a_wrapper_script_is_not_taken_for_the_launcher():
 
 
 def test_a_program_that_has_bound_itself_is_not_moved(monkeypatch, moves):
-    monkeypatch.setattr(cpu_binding, "_openmp_places", lambda: [frozenset({n}) for n in range(4)])
+    monkeypatch.setattr(cpu_share, "openmp_places", lambda: [frozenset({n}) for n in range(4)])
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0})
     assert cpu_binding.current(CLOSE) == Binding(frozenset(range(4)), True, True)
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {2, 3})
