@@ -225,7 +225,7 @@ def slurm(srun, library, ranks, program, allocation, nodes=None, exclude=()):
 
 
 def _is_useless_default(library, allocation):
-    """Say whether SLURM_MPI_TYPE may be srun's own export, and would leave each rank alone.
+    """Say whether SLURM_MPI_TYPE may be srun's own export, with which the MPI cannot start.
 
     In a step, such as `srun --pty bash`, it holds the site's MpiDefault (Slurm,
     src/interfaces/mpi.c, _mpi_init_locked). That looks like a user's choice, so any value that can
