@@ -27,7 +27,7 @@ from mpitrain.runtime import (
     transport_defaults,
 )
 from mpitrain.runtime.preemption import outcome
-from mpitrain.utils import accelerators, processes, rdma, shared_memory
+from mpitrain.utils import accelerators, mpi_library, processes, rdma, shared_memory
 from mpitrain.utils.user_code import warn
 
 # launcher: the variables of rank, size, rank on this node, ranks on this node; first match wins,
@@ -128,10 +128,12 @@ def load_mpi(variables=os.environ, timeout=None, all_ranks=True):
     me = identity(variables)
     rdma.raise_memlock()
     _record_fatal_errors(me, variables)
+    lacked_gtl = False
     try:
         import mpi4py
 
         if "mpi4py.MPI" not in sys.modules:
+            lacked_gtl = mpi_library.is_loaded_without_gtl()
             pmi_proxy.install()
             mpi4py.rc.thread_level = level
             mpi4py.rc.initialize = False
@@ -150,6 +152,8 @@ def load_mpi(variables=os.environ, timeout=None, all_ranks=True):
             mpi_lifecycle.warn(me.rank, warning)
         if all_ranks:
             set_transport_defaults(me, variables)
+        if lacked_gtl or mpi_library.is_loaded_without_gtl():
+            _turn_off_cray_gpu_support(MPI, me.rank)
         mpi_lifecycle.initialize(MPI, level, me.rank, timeout)
         if mpi4py.rc.errors == "exception":  # as mpi4py does when it initializes MPI
             for comm in (MPI.COMM_SELF, MPI.COMM_WORLD):
@@ -161,6 +165,23 @@ def load_mpi(variables=os.environ, timeout=None, all_ranks=True):
         mpi_lifecycle.abort_on_uncaught_exception()
     watch_forks()
     return MPI
+
+
+def _turn_off_cray_gpu_support(MPI, rank):
+    """Keep a Cray MPICH that was loaded without its GPU library from aborting in MPI_Init.
+
+    It is too late if mpi4py brings that library after torch has loaded MPI: ALCF's remedy is to
+    import mpi4py first (argonne-lcf/user-guides, docs/polaris/data-science/python.md).
+    The variable stays at 0, so that whoever reads it learns what MPI has got.
+    """
+    name = "MPICH_GPU_SUPPORT_ENABLED"
+    if os.environ.get(name, "0") in ("", "0") or "CRAY MPICH" not in MPI.Get_library_version():
+        return
+    os.environ[name] = "0"
+    if rank == 0:
+        mpi_lifecycle.warn(rank, f"set {name}=0, because Cray MPICH was loaded without its GPU "
+                           "library and would abort; for CUDA-aware MPI, put libmpi_gtl_cuda.so "
+                           "(libmpi_gtl_hsa.so on AMD GPUs) in LD_PRELOAD")
 
 
 def _record_fatal_errors(me, variables):
@@ -533,6 +554,22 @@ def allocation(variables=os.environ):
                       _count(variables.get("SLURM_NTASKS_PER_NODE")) or 0,
                       variables.get("SLURM_GPUS", ""),
                       _count(variables.get("SLURM_GPUS_ON_NODE")) or 0)
+
+
+def granted_gpus(variables=os.environ):
+    """Return the variable, with its value, by which the scheduler grants this process GPUs, or ''.
+
+    Slurm removes SLURM_GPUS_ON_NODE from a step without GPUs (gres_common.c). LSF ("GPU access
+    enforcement") and PBS (its cgroups hook) only set CUDA_VISIBLE_DEVICES. A user who has emptied
+    that variable has given the GPUs up.
+    """
+    visible = variables.get("CUDA_VISIBLE_DEVICES")
+    if visible in ("", "-1"):
+        return ""
+    if count := allocation(variables).node_gpus:
+        return f"SLURM_GPUS_ON_NODE={count}"
+    is_granted = visible and batch_job(variables)[0] in ("pbs", "lsf")
+    return f"CUDA_VISIBLE_DEVICES={visible}" if is_granted else ""
 
 
 def job_end(variables=os.environ, names=("MPITRAIN_JOB_END", "SLURM_JOB_END_TIME")):

@@ -3,17 +3,27 @@
 import re
 from pathlib import Path
 
-# A line of /proc/self/maps. The path may hold spaces.
-MAPPED = r" (/.*/libmpi(?:ch)?(?:_abi|_cray|_gnu|_intel|_nvidia)?[_\d]*\.so[^/\s]*)"
+# Libraries that come with an MPI: Cray's for GPUs, Open MPI's language bindings, Intel's add-ons.
+COMPANIONS = "gtl|cxx|mpifh|usempi|java|ilp64|shm_heap"
+# A line of /proc/self/maps. The path may hold spaces. Cray's suffix names the compiler.
+MAPPED = rf" (/.*/libmpi(?:ch)?(?!\w*_(?:{COMPANIONS}))(?:_\w+|\d*)\.so[^/\s]*)"
 
 
 def loaded_paths() -> list[str]:
     """Return the files of all MPI libraries in this process."""
+    return list(dict.fromkeys(re.findall(MAPPED, _read_maps())))
+
+
+def is_loaded_without_gtl() -> bool:
+    """Return whether this process has an MPI library, but not GTL, Cray's library for GPUs."""
+    return bool(loaded_paths()) and "/libmpi_gtl_" not in _read_maps()
+
+
+def _read_maps() -> str:
     try:
-        mapped = Path("/proc/self/maps").read_text()
+        return Path("/proc/self/maps").read_text(errors="surrogateescape")
     except OSError:
-        return []
-    return list(dict.fromkeys(re.findall(MAPPED, mapped)))
+        return ""
 
 
 def loaded_path() -> str:
