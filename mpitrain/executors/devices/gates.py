@@ -28,7 +28,7 @@ import itertools
 from typing import NamedTuple
 
 WORDS = 1 << 16  # in turns, for copies in and for gates; far more than can be under way
-MOST = 256       # shut gates: what runs ahead of the device holds pinned memory
+MOST = 256       # shut gates: what runs ahead of the device holds events and tensors
 
 
 class Arrival(NamedTuple):
