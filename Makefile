@@ -5,12 +5,14 @@ MPI ?= mpich
 PYTHON ?= python$(file <.python-version)
 # Options for pip where it installs torch. Left out, the build that fits: without a GPU the one for CPUs,
 # if that index answers within 5 s; else the default index's, which brings gigabytes of CUDA along.
+# A cluster's login node has no GPU, but its jobs may: there a scheduler's command counts as one.
 # `make run TORCH_ARGS=` takes the default index's at once.
 TORCH_CPU = https://download.pytorch.org/whl/cpu
 PATIENCE = 5
 GPU = $(wildcard /dev/nvidiactl /dev/kfd /dev/dxg)
+SCHEDULER = $(shell command -v sbatch || command -v qsub || command -v bsub)
 ifeq ($(origin TORCH_ARGS),undefined)
-TORCH_ARGS = $(if $(GPU),,$(shell timeout $(PATIENCE) $(PYTHON) -c 'import urllib.request as web; \
+TORCH_ARGS = $(if $(GPU)$(SCHEDULER),,$(shell timeout $(PATIENCE) $(PYTHON) -c 'import urllib.request as web; \
 	web.urlopen("$(TORCH_CPU)/torch/")' 2>/dev/null && echo --index-url $(TORCH_CPU)))
 endif
 NODES ?= 2

@@ -10,9 +10,11 @@ from dataclasses import dataclass
 
 from mpitrain.errors import UsageError
 
-# The variables that decide whether an MPI library accepts device pointers: its switches for GPUs,
-# and its choice of transports.
+ALLOCATOR_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF")  # torch reads both
+# The variables that decide whether an MPI library accepts device pointers: the kind of memory, its
+# switches for GPUs, and its choice of transports.
 GPU_VARIABLES = (
+    *ALLOCATOR_VARIABLES,
     "MPICH_GPU_SUPPORT_ENABLED", "MPICH_GPU_IPC_ENABLED", "MPIR_CVAR_ENABLE_GPU",
     "MPIR_CVAR_CH4_OFI_ENABLE_HMEM", "MV2_USE_CUDA", "MVP_USE_CUDA", "MVP_ENABLE_GPU",
     "I_MPI_OFFLOAD", "I_MPI_FABRICS", "I_MPI_OFI_PROVIDER", "OMPI_MCA_pml", "OMPI_MCA_btl",
@@ -132,6 +134,11 @@ def device_backend(argument=None, variables=os.environ):
     return value and check_choice("MPITRAIN_DEVICE_BACKEND", value, DEVICE_BACKENDS)
 
 
+def allows_cpu(variables=os.environ):
+    """Say whether a job may leave the GPUs that it was granted unused: MPITRAIN_ALLOW_CPU."""
+    return _switch(variables, "MPITRAIN_ALLOW_CPU", default="0")
+
+
 def accelerate_size(variables=os.environ):
     """Return the number of ranks that Accelerate would see under torchrun or an mpiexec.
 
@@ -148,8 +155,8 @@ def transport_defaults_wanted(variables=os.environ):
     return _switch(variables, "MPITRAIN_TRANSPORT_DEFAULTS")
 
 
-def _switch(variables, name):
-    return check_choice(name, variables.get(name) or "1", ("0", "1")) == "1"
+def _switch(variables, name, default="1"):
+    return check_choice(name, variables.get(name) or default, ("0", "1")) == "1"
 
 
 def _seconds(variables, name, default):

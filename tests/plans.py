@@ -74,7 +74,7 @@ class Suite(NamedTuple):
     name: str  # in COMMANDS
     markers: str = ""  # pytest's -m
     mpi: str = ""  # in ENVIRONMENTS; by default the environment that is running
-    variable: str = ""  # NAME=value
+    variable: str = ""  # NAME=value, or several with spaces between
 
     @property
     def command(self):
@@ -101,8 +101,8 @@ class Stage:
 LONG = "long and not rare"
 PYTHON = "MPITRAIN_EXECUTOR=python"
 OLD_SLURM = "TEST_SLURM=22.05"
-NCCL = "MPITRAIN_DEVICE_BACKEND=nccl"
-AWARE_MPI = "STAND_IN_OPEN=1"  # MPI may read the simulated GPUs' memory
+NO_NCCL = "MPITRAIN_DEVICE_BACKEND=mpi"
+AWARE_MPI = f"{NO_NCCL} STAND_IN_OPEN=1"  # MPI may read the simulated GPUs' memory
 OTHER_COMMANDS = "not (frameworks or restarts or exits or faults)"
 OVER_MPI = "each_transport and not by_nccl"
 
@@ -145,11 +145,11 @@ CI = [  # after `make check` and TEST
         Suite("gpu-programs"),
         Suite("system", f"{LONG} and restarts"),
         Suite("pure-others", f"{LONG} and not waits"),
-        Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)", variable=NCCL),
-        Suite("gpu-2", OVER_MPI),
+        Suite("gpu-2", "by_nccl and not (ddp_hook or nccl)"),
+        Suite("gpu-2", OVER_MPI, variable=NO_NCCL),
         Suite("triton"),
         Suite("gpu-2", OVER_MPI, variable=AWARE_MPI),
-        Suite("gpu-3", "by_nccl and (nccl or smoke)", variable=NCCL),
+        Suite("gpu-3", "by_nccl and (nccl or smoke)"),
     ),
 ]
 
@@ -199,7 +199,7 @@ RARE = [  # before a release: the rare tests that need no cluster, with this env
         Suite("system", "rare and (frameworks or restarts or exits or faults)"),
         Suite("pure", "rare"),
         Suite("gpu-2", "rare"),
-        Suite("gpu-2", "rare", variable=NCCL),
+        Suite("gpu-2", "rare", variable=NO_NCCL),
         Suite("gpu-2", "rare", variable=AWARE_MPI),
         beside=[Suite("torture", "waits")],
     ),
@@ -252,10 +252,10 @@ PARTS = {  # of `make test-all`
     "all-gpus": [
         Stage(
             Suite("gpu-2"),
-            Suite("gpu-2", variable=NCCL),
+            Suite("gpu-2", variable=NO_NCCL),
             Suite("gpu-programs"),
             Suite("gpu-2", variable=AWARE_MPI),
-            Suite("gpu-3", "nccl or many_ranks", variable=NCCL),
+            Suite("gpu-3", "nccl or many_ranks"),
             Suite("triton"),
         )
     ],

@@ -167,8 +167,7 @@ def environment(suite):
     if suite.name == "mpirun":  # `mpitrain launch` allows this by itself
         environ.update(OMPI_ALLOW_RUN_AS_ROOT="1", OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1")
         environ["PRTE_MCA_rmaps_default_mapping_policy"] = ":oversubscribe"
-    if suite.variable:
-        environ.update([suite.variable.split("=")])
+    environ.update(setting.split("=") for setting in suite.variable.split())
     return environ
 
 

@@ -30,7 +30,7 @@ LAYERS = [
 CLI_LAYERS = [  # the same rule within cli/
     {"common", "rollback_adapters"},
     {"launcher", "submit", "rollback"},
-    {"perfmodel", "reports"},
+    {"perfmodel", "reports", "transports"},
     {"bench", "preflight", "describe"},
     {"doctor", "advise"},
     {"__init__", "inspect", "tuning", "compare"},

@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl, urlparse
 from mpitrain import config, trace
 from mpitrain.backend import c10d
 from mpitrain.errors import UsageError
-from mpitrain.runtime import launch
+from mpitrain.runtime import granted_gpus, launch
 
 if TYPE_CHECKING:
     from mpitrain.comm.communicator import Communicator
@@ -119,6 +119,8 @@ def _connect(original: Any, url: str, **options: Any) -> Iterator[_Connection]:
     if backend is None:  # RPC, for example
         yield from original(url, **options)
         return
+    if launch.started_by_mpitrain():
+        granted_gpus.check()
     request = _read_request(url)
     is_unnamed = backend == dist.Backend.UNDEFINED
     if is_unnamed:

@@ -10,8 +10,8 @@ A row of best: on so many ranks on so many nodes, `name` was fastest for message
 bytes, null for all longer ones; `name` is a row of the collective's table, or library. What may be
 left out: `aware`, the kinds of link on which MPI takes pointers to device memory, `mapped`, whether
 the ranks of a node can map each other's, and `gates`, whether a device's streams can wait for the
-host. `aware_with` is the MPI library and the variables with which `aware` was verified; a job with
-others ignores `aware`. Seconds, seconds a byte. Nothing here reads a file: the caller parses it.
+host. `aware_with` is the MPI library and the variables with which these were verified; see
+`comm.tuned_transports`. Seconds, seconds a byte. Nothing here reads a file: the caller parses it.
 """
 
 from dataclasses import dataclass

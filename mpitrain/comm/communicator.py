@@ -13,7 +13,7 @@ from mpitrain import config
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.placement import number_in_order
 from mpitrain.collectives.step import chunk_bounds
-from mpitrain.comm import objects
+from mpitrain.comm import device_backend, objects
 from mpitrain.comm.algorithm_selector import AlgorithmSelector
 from mpitrain.comm.autograd_dispatch import autograd_for, check_bound
 from mpitrain.comm.lanes import Bound, GroupLane, Spare
@@ -25,7 +25,7 @@ from mpitrain.executors.engine.lane import Lane, Work
 from mpitrain.executors.runners import node, regions
 from mpitrain.executors.runners.spans import check_one, copy_of, empty_like, span_of
 from mpitrain.executors.runners.storage import retained
-from mpitrain.runtime import handled
+from mpitrain.runtime import granted_gpus, handled
 
 
 class Communicator:
@@ -38,8 +38,8 @@ class Communicator:
     `PeerFailed`, and later calls raise `Broken`.
 
     Collectives are differentiable, except for `broadcast`, `reduce` and "prod". Their backward is
-    collective, so all ranks or none must use the result in their loss. 16-bit floats are summed in
-    float32 and rounded once per round; their mean is scaled first, to avoid overflow.
+    collective, so all ranks or none must use the result in their loss. Over MPI, 16-bit floats
+    are summed in float32 and rounded once per round. Their mean is scaled first, to avoid overflow.
 
     Attributes:
         rank (int): This rank's index among `size` ranks.
@@ -91,7 +91,9 @@ class Communicator:
     @property
     def device(self):
         """This rank's GPU, or else the CPU. Reading it selects the GPU as torch's current one."""
-        return device.take(self._seat)
+        if (taken := device.take(self._seat)).type == "cpu":
+            granted_gpus.check(taken)
+        return taken
 
     @property
     def thread_safe(self):
@@ -101,7 +103,16 @@ class Communicator:
     @property
     def device_backend(self):
         """The library that carries GPU tensors: "mpi" or "nccl"."""
-        return "nccl" if self.engine.nccl else "mpi"
+        return "nccl" if self.engine.nccl and not self.engine.nccl.find_obstacle() else "mpi"
+
+    def use_table(self, measured):
+        """Take the GPU transports of `measured`, before any GPU tensor is sent."""
+        self.measured = measured
+        self.caller.use_transports(measured)
+
+    def uses_nccl(self, devices):
+        """See `utils.protocols.Comm`."""
+        return device_backend.uses_nccl(self, devices)
 
     def empty(self, shape, dtype=None):
         """Return an uninitialized CPU tensor that the other ranks of the node can map. Local.

@@ -1,4 +1,4 @@
-"""Creates, monitors and ends the NCCL communicators of `init(device_backend="nccl")`.
+"""Creates, monitors and ends the NCCL communicators that carry GPU tensors.
 
 They are torch's ProcessGroupNCCL, unknown to torch.distributed's registry, so the program's own
 groups are not affected. `executors.devices.launch_order` decides when a collective is launched.
@@ -9,20 +9,20 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections import deque
+from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 
-from mpitrain.comm import rendezvous
 from mpitrain.comm.group_channel import Channel
 from mpitrain.comm.nccl_collectives import DTYPES, NcclCollectives
-from mpitrain.errors import Broken, Error, PeerFailed, UsageError
+from mpitrain.errors import Broken, Error, PeerFailed
 from mpitrain.executors.devices.launch_order import LaunchOrder, NcclCall, NcclOperation
 from mpitrain.executors.engine.lane import failure
 from mpitrain.runtime import exit_hooks
-from mpitrain.utils import gpu_threads, run_clock, torch_compat
+from mpitrain.utils import cpu_share, gpu_threads, nccl_groups, run_clock, torch_compat
 
 if TYPE_CHECKING:
     from mpitrain.comm.communicator import Communicator
@@ -33,28 +33,35 @@ TORCH_MARGIN = 120.0  # seconds by which torch's timeout, which names no rank, e
 MAX_SECONDS = 1e6  # torch takes no infinite timeout
 
 
+def new_group(store: Any, rank: int, size: int, timeout: float, device: torch.device) -> Any:
+    """Return a process group that connects in its first collective."""
+    seconds = min(timeout + TORCH_MARGIN, MAX_SECONDS)
+    return torch_compat.nccl_group(store, rank, size, seconds, device)
+
+
 class Nccl:
     """This rank's NCCL communicators, one for each set of ranks that has used one.
 
-    The constructor is collective, and raises UsageError on all ranks if any cannot use NCCL.
+    Args:
+        store: Shared by all ranks.
+        group: Of all ranks, if there is one already.
+        is_default: The user has not asked for NCCL. It then gives way to the program's own groups.
     """
 
     dtypes = DTYPES
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, store: Any, group: Any, is_default: bool) -> None:
         self._engine, self._rank, self._device = comm.engine, comm.rank, comm.device
-        _check_ranks(comm)
+        self.is_default = is_default
         self.order = LaunchOrder()
-        self._store = rendezvous.store_of(comm)
+        self._store = store
         self._groups: dict[tuple[int, ...], NcclCollectives] = {}
+        if group is not None:
+            self._groups[comm.job_ranks] = NcclCollectives(group)
         self._in_flight: deque[tuple[float, NcclOperation]] = deque()  # with the time of launch
         self._closed = threading.Event()
         self._aborting = threading.Lock()
         threading.Thread(target=self._monitor, name="mpitrain nccl", daemon=True).start()
-
-    def connect(self, comm: Communicator) -> None:
-        """Run a first collective, so that a wrong network setting fails in `init`. Collective."""
-        comm.all_reduce(torch.zeros(1, device=self._device), async_op=True).wait(block=True)
 
     def call(self, collective: str, **arguments: Any) -> NcclCall:
         """Describe a call of a method of `NcclCollectives`."""
@@ -66,12 +73,12 @@ class Nccl:
         place = ranks.index(self._rank), len(ranks)
         return Channel(*place, lambda x: self._group_of(ranks).group, "cuda", nccl=True)
 
-    def check_device(self, x: torch.Tensor, what: str) -> None:
-        if x.device != self._device:
-            raise UsageError(
-                f"{what}: the tensor is on {x.device}, but rank {self._rank} uses NCCL on "
-                f"{self._device}; move it to comm.device"
-            )
+    def find_obstacle(self, devices: Iterable[torch.device] = ()) -> str:
+        """Return why this rank cannot send tensors on `devices` over NCCL now, or ''. Local."""
+        for device in devices:
+            if device != self._device:
+                return f"has tensors on {device}, and its own GPU is {self._device} (comm.device)"
+        return nccl_groups.OBSTACLE if self.is_default and nccl_groups.program_has_one() else ""
 
     def launch(self, operation: NcclOperation) -> None:
         """Enqueue `operation`. The host blocks only while NCCL connects to other ranks."""
@@ -79,7 +86,10 @@ class Nccl:
             while self._in_flight and self._in_flight[0][1].arrived():
                 self._in_flight.popleft()
             self._in_flight.append((run_clock.now(), operation))
-            operation.enqueue(self._group_of(operation.label.lane.ranks))
+            ranks = operation.label.lane.ranks
+            # The first collective starts NCCL's threads, which inherit this one's cores.
+            with contextlib.nullcontext() if ranks in self._groups else cpu_share.all_cores():
+                operation.enqueue(self._group_of(ranks))
         except Exception as error:
             # torch's all-to-all reports NCCL's errors as a plain RuntimeError.
             if not (isinstance(error, dist.DistError) or "NCCL" in str(error)):
@@ -96,9 +106,8 @@ class Nccl:
     def _group_of(self, ranks: tuple[int, ...]) -> NcclCollectives:
         if ranks not in self._groups:
             store = dist.PrefixStore(f"nccl {hash(ranks)}", self._store)
-            seconds = min(self._engine.timeout + TORCH_MARGIN, MAX_SECONDS)
             place = ranks.index(self._rank), len(ranks)
-            group = torch_compat.nccl_group(store, *place, seconds, self._device)
+            group = new_group(store, *place, self._engine.timeout, self._device)
             self._groups[ranks] = NcclCollectives(group)
         return self._groups[ranks]
 
@@ -184,23 +193,3 @@ def _abort_together(groups: list[Any]) -> None:
             group.abort()
     for thread in threads:
         thread.join()
-
-
-def _check_ranks(comm: Communicator) -> None:
-    problem, gpu = "", None
-    if not (dist.is_available() and dist.is_nccl_available()):
-        problem = f"has torch {torch.__version__} without NCCL; install a build for CUDA or ROCm"
-    elif comm.device.type != "cuda":
-        problem = "has no usable GPU; check the job's GPUs and CUDA_VISIBLE_DEVICES"
-    else:
-        properties: Any = torch.cuda.get_device_properties(comm.device)
-        gpu = comm.node, str(properties.uuid), properties.pci_domain_id, properties.pci_bus_id
-    users: dict[object, int] = {}
-    for rank, (found, used) in enumerate(comm.all_gather_object((problem, gpu))):
-        if not found and users.setdefault(used, rank) != rank:
-            found = f"shares a GPU with rank {users[used]}; start one rank per GPU"
-        if found:
-            raise UsageError(
-                f"device_backend='nccl': rank {rank} {found}, or use device_backend='mpi' "
-                "(MPITRAIN_DEVICE_BACKEND=mpi)"
-            )

@@ -9,6 +9,7 @@ from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -31,11 +32,20 @@ class NcclCollectives:
         self._channel = Channel(self._rank, self._size, lambda x: group, "cuda", nccl=True)
 
     def all_reduce(self, flat: Tensor, op: str) -> None:
+        if _drops_nan(flat, op):
+            self.all_reduce(keys := _to_keys(flat, op), op)
+            _from_keys(keys, flat)
+            return
         if op == "mean":
             flat.data.div_(self._size)  # like the collective, unseen by autograd
         dist.all_reduce(flat, _reduce_op(op), self.group)
 
     def reduce(self, flat: Tensor, op: str, root: int = 0) -> None:
+        if _drops_nan(flat, op):
+            self.reduce(keys := _to_keys(flat, op), op, root)
+            if root == self._rank:
+                _from_keys(keys, flat)
+            return
         if op == "mean":  # the other ranks keep their values
             flat = flat.data.div_(self._size) if root == self._rank else flat / self._size
         dist.reduce(flat, None, _reduce_op(op), self.group, group_dst=root)
@@ -58,6 +68,11 @@ class NcclCollectives:
     ) -> None:
         """Reduce in place, or into `out`, which needs equal chunks."""
         bounds = bounds or chunk_bounds(flat.numel(), self._size)
+        if _drops_nan(flat, op):
+            self.reduce_scatter(keys := _to_keys(flat, op), op=op, bounds=bounds)
+            place = slice(bounds[self._rank], bounds[self._rank + 1])
+            _from_keys(keys[place], flat[place] if out is None else out)
+            return
         if (rows := self._rows(flat, bounds)) is None:
             for root, chunk in _chunks(flat, bounds):
                 self.reduce(chunk, op, root)
@@ -98,6 +113,31 @@ class NcclCollectives:
 
 def _reduce_op(op: str) -> Any:
     return getattr(dist.ReduceOp, OPS[op])
+
+
+def _drops_nan(flat: Tensor, op: str) -> bool:
+    """NCCL compares floats with fmaxf and fminf (src/device/reduce_kernel.h), which skip a NaN."""
+    return op in ("max", "min") and flat.is_floating_point()
+
+
+def _to_keys(flat: Tensor, op: str) -> Tensor:
+    """Return integers that are ordered as the floats are, and in which a NaN wins under `op`."""
+    is_double = flat.dtype == torch.float64
+    bits = flat.data.view(torch.int64) if is_double else flat.data.float().view(torch.int32)
+    limits = torch.iinfo(bits.dtype)  # both are the keys of a NaN
+    return _flip_negative(bits).masked_fill_(
+        flat.isnan(), limits.max if op == "max" else limits.min
+    )
+
+
+def _from_keys(keys: Tensor, out: Tensor) -> None:
+    dtype = torch.float64 if keys.dtype == torch.int64 else torch.float32
+    out.data.copy_(_flip_negative(keys).view(dtype))
+
+
+def _flip_negative(bits: Tensor) -> Tensor:
+    """Convert between sign and magnitude, as floats have them, and two's complement."""
+    return torch.where(bits < 0, bits ^ torch.iinfo(bits.dtype).max, bits)
 
 
 def _chunks(flat: Tensor, bounds: Bounds) -> Iterator[tuple[int, Tensor]]:

@@ -80,6 +80,9 @@ class ProcessGroupComm:
         place = self.rank, self.size
         self.control = Control(self._channel, [], config.environment().run_dir, place)
 
+    def uses_nccl(self, devices: object) -> bool:
+        return bool(self.device_backend == "nccl")
+
     def chosen(self, collective: str, nbytes: int) -> str:
         return "library"  # a process group does not tell its algorithm
 

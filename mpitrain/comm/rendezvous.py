@@ -45,11 +45,8 @@ class Server(NamedTuple):
 
 def store_of(comm: Communicator) -> dist.Store:
     """Return a store shared by all ranks, which must all call it. The last user removes a file."""
-    if comm.size == 1:
-        return dist.HashStore()
     if comm.node_count == 1:
-        path = os.path.join(get_temp_dir(), uuid.uuid4().hex) if comm.rank == 0 else ""
-        return dist.FileStore(comm.broadcast_object(path), comm.size)
+        return connector_of(comm)()
     from mpi4py import MPI
 
     # NCCL's threads poll the store until the process ends, and must not need Python for that.
@@ -59,14 +56,28 @@ def store_of(comm: Communicator) -> dist.Store:
     return dist.PrefixStore(comm.broadcast_object(str(next(_serial))), _lazy_store(comm))
 
 
+def connector_of(comm: Communicator) -> Callable[[], dist.Store]:
+    """Return a function that connects to a store of all ranks, without MPI. Collective."""
+    if comm.size == 1:
+        return dist.HashStore
+    if comm.node_count > 1:
+        return _tcp_connector(comm.rank, comm.all_gather_object)
+    path = os.path.join(get_temp_dir(), uuid.uuid4().hex) if comm.rank == 0 else ""
+    return functools.partial(dist.FileStore, comm.broadcast_object(path), comm.size)
+
+
 def tcp_store(rank: int, all_gather: AllGather) -> dist.Store:
     """Return a store that rank 0 serves on a free port. All ranks must call it."""
+    return _tcp_connector(rank, all_gather)()
+
+
+def _tcp_connector(rank: int, all_gather: AllGather) -> Callable[[], dist.Store]:
     server = _find_server(rank, all_gather)
     if rank == 0:
         store = _serve(server)
         all_gather((store.host, store.port))
-        return store
-    return dist.TCPStore(*all_gather(None)[0])
+        return lambda: store
+    return functools.partial(dist.TCPStore, *all_gather(None)[0])
 
 
 @contextlib.contextmanager

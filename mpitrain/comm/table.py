@@ -4,6 +4,9 @@
 order: what MPITRAIN_TABLE names ('none': no table), table.json in the run directory, the user's
 own for this MPI and this kind of host. A home directory may serve several machines, so that one is
 named after the MPI and the host, without the digits that number a cluster's nodes.
+
+A batch job's preflight writes another table, transport.json in the run directory. Only its GPU
+transports count. They replace those of the first table, unless MPITRAIN_TABLE is set.
 """
 
 import json
@@ -17,10 +20,10 @@ from mpitrain import config
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.measured import measured
 from mpitrain.errors import UsageError
-from mpitrain.runtime import mpi_lifecycle
 from mpitrain.utils import filesystem, mpi_library, textfile
 
 MAX_BYTES = 1 << 20
+OF_PREFLIGHT = "transport.json"
 
 
 def usual_place(environment, vendor, *, keep_position=False):
@@ -59,6 +62,14 @@ def read(path):
                      "the file, or set MPITRAIN_TABLE=none")
 
 
+def document(about, machine, best):
+    """Return the table as it is written: see `collectives.measured`. Pure."""
+    return {"measured": about,
+            "machine": {"intra": list(machine.intra), "inter": list(machine.inter),
+                        "gamma": machine.gamma, "adapters": machine.adapters},
+            "best": best}
+
+
 def write(path, document):
     """Write `document` to `path`, whole or not at all, once it is seen to be valid. Local."""
     measured(document, TABLE)
@@ -80,7 +91,7 @@ def text(document):
 
 
 def shared(mpi_comm, environment):
-    """Return the Measured that every rank uses, or None. Collective; rank 0 alone reads.
+    """Return the Measured that every rank gets, or None. Collective; rank 0 alone reads.
 
     mpi_comm: an mpi4py communicator. Raises UsageError, on all ranks, for a table that is unfit.
     """
@@ -90,13 +101,24 @@ def shared(mpi_comm, environment):
 
         try:
             path = find(environment, MPI.get_vendor()[0])
-            table = read(path) if path else None
+            table = _with_job_transports(read(path) if path else None, environment)
         except UsageError as wrong:
             error = str(wrong)
     table, error = mpi_comm.bcast((table, error))
     if error:
         raise UsageError(error)
-    return _checked(table, mpi_comm) if table and table.aware else table
+    return table
+
+
+def _with_job_transports(table, environment):
+    if environment.table or not environment.run_dir:
+        return table
+    filesystem.revalidate(path := Path(environment.run_dir, OF_PREFLIGHT))
+    if not os.path.isfile(path):
+        return table
+    job = read(path)
+    return replace(table or job, aware=job.aware, mapped=job.mapped, gates=job.gates,
+                   aware_with=job.aware_with)
 
 
 def mpi_setup():
@@ -106,29 +128,3 @@ def mpi_setup():
     version = MPI.Get_library_version().strip("\0\n ").partition("\n")[0]
     return {"library": " ".join(version.split()), "path": mpi_library.loaded_path(),
             **config.gpu_variables()}
-
-
-def _checked(table, mpi_comm):
-    """Return `table`, without `aware` unless every rank has the setup that was tried. Collective.
-
-    An MPI that does not take device pointers crashes on them. Ranks may differ: some launchers do
-    not pass variables on to other nodes.
-    """
-    from mpi4py import MPI
-
-    rank, size = mpi_comm.Get_rank(), mpi_comm.Get_size()
-    tried, here = dict(table.aware_with), mpi_setup()
-    changed = [name for name in sorted({*tried, *here}) if tried.get(name) != here.get(name)]
-    first = mpi_comm.allreduce(rank if changed else size, MPI.MIN)
-    if first == size:
-        return table
-    if rank == first:
-        def said(setup):
-            return ", ".join(f"{name}={setup[name]!r}" if name in setup else f"no {name}"
-                             for name in changed)
-
-        reason = (f"it was verified with {said(tried)}, and this rank has {said(here)}" if tried
-                  else "the tuning table does not say with which MPI library it was verified")
-        mpi_lifecycle.warn(rank, f"CUDA-aware MPI is not used: {reason}; run `mpitrain tune` again "
-                           "in this environment")
-    return replace(table, aware=())

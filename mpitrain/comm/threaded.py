@@ -112,6 +112,9 @@ class Comm:
     def note_step(self, step: int, saved: bool = False) -> None:
         """Do nothing: there is no status page."""
 
+    def uses_nccl(self, devices: object) -> bool:
+        return False
+
     def chosen(self, collective: str, nbytes: int) -> str:
         return "threads"
 

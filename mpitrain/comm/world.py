@@ -11,10 +11,18 @@ from mpitrain import trace as traces
 from mpitrain.collectives.machine import DEFAULT
 from mpitrain.collectives.placement import number_by_switch, number_in_order
 from mpitrain.comm import device_backend as device_backends
-from mpitrain.comm import gloo_exit, roll_call, table
+from mpitrain.comm import gloo_exit, roll_call, table, tuned_transports
 from mpitrain.errors import Broken, Error, Timeout, UsageError
 from mpitrain.executors.watchdog import clocks, neighbours
-from mpitrain.runtime import cpu_binding, exit_hooks, handled, launch, mpi_lifecycle, steps
+from mpitrain.runtime import (
+    cpu_binding,
+    exit_hooks,
+    granted_gpus,
+    handled,
+    launch,
+    mpi_lifecycle,
+    steps,
+)
 from mpitrain.runtime.preemption import signals
 from mpitrain.utils import rdma
 from mpitrain.utils.refusals import refuse
@@ -29,7 +37,7 @@ _warned_of_tcp = False
 def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None, device_backend=None):
     """Start MPI, select this rank's GPU and return the Communicator. Collective.
 
-    Later calls return the same object until `shutdown`. GPU selection needs torch to be imported.
+    Later calls return the same object until `shutdown`. Import torch first, or there is no NCCL.
 
     Args:
         comm: An mpi4py intracommunicator to duplicate. Default: COMM_WORLD.
@@ -37,14 +45,14 @@ def init(comm=None, timeout=None, debug=False, reproducible=False, trace=None, d
         debug: Compare the ranks' calls, and warn of access to parameters in flight. Slow.
         reproducible: Sum in a fixed order, independent of message size, buckets and nodes.
         trace: Directory for a trace. Default: MPITRAIN_TRACE, or no trace.
-        device_backend: "nccl" sends GPU tensors with NCCL, and needs one GPU per rank. Default:
-            MPITRAIN_DEVICE_BACKEND, or "mpi". `reproducible=True` always uses MPI.
+        device_backend: "nccl" or "mpi", for GPU tensors. Default: MPITRAIN_DEVICE_BACKEND, or else
+            NCCL where it works and each rank has its own GPU. `reproducible=True` always uses MPI.
 
     Raises:
-        UsageError: If an argument is invalid, the ranks do not see each other, or one of them
-            cannot use NCCL. Without `comm`, also if several processes were started without MPI,
-            as by torchrun.
-        Timeout: If a rank is missing. A hang in MPI_Init ends the process instead.
+        UsageError: If an argument is invalid, the ranks do not see each other, "nccl" was
+            asked for and does not work, or torch can use none of the job's GPUs. Without `comm`,
+            also if several processes were started without MPI, as by torchrun.
+        Timeout: If a rank is missing. A hang in MPI_Init or NCCL ends the process instead.
     """
     global _is_single
     is_new_default = _world is None and comm is None
@@ -99,10 +107,10 @@ def _open(comm=None, timeout=None, debug=False, reproducible=False, trace=None,
         launch.meet_at(mine.bcast(socket.gethostname()))
     engine = _engine(MPI, mine, nodes, timeout, environment)
     engine.neighbours = neighbours.of(MPI, mine)
-    measured = device_backends.allowed_transports(table.shared(mine, environment), backend)
+    measured = table.shared(mine, environment)
     _world = Communicator(mine, engine, nodes, timeout=timeout, reproducible=reproducible,
                           debug=debug, run_dir=environment.run_dir, placement=placement,
-                          measured=measured)
+                          measured=tuned_transports.without(measured))
     _configure_regions(_world, environment)
     _trace(_world, environment.trace if trace is None else trace)
     _watch(MPI, _world, environment)
@@ -115,6 +123,8 @@ def _open(comm=None, timeout=None, debug=False, reproducible=False, trace=None,
     _cut(_world)
     _check_transport(_world)
     _start_device_backend(backend)
+    if engine.nccl is None:  # beside it only host staging is safe: see `utils.nccl_groups`
+        _world.use_table(tuned_transports.for_job(measured, _world))
     return _world
 
 
@@ -248,6 +258,7 @@ def _take_device(backend=""):
     else it is chosen afterwards, at the latest at the first use of `comm.device`.
     """
     me = launch.identity()
+    granted_gpus.check()
     if ("torch" in sys.modules or backend == "nccl") and me.source != "none":
         from mpitrain.executors.devices import device
 

@@ -35,7 +35,7 @@ from mpitrain.errors import NotInThisVersion, SaveFailed, UsageError
 from mpitrain.optim.hooks.ddp import DDPState, register_compression, register_synchronizer
 from mpitrain.optim.hooks.fsdp import FSDPState
 from mpitrain.optim.lookup import method_of
-from mpitrain.runtime import launch, steps
+from mpitrain.runtime import granted_gpus, launch, steps
 from mpitrain.runtime.preemption import outcome, resumes
 from mpitrain.runtime.preemption.ending import Ending
 from mpitrain.runtime.preemption.signals import polling
@@ -259,6 +259,7 @@ class MPITrainStrategy(DDPStrategy):
         return {"num_replicas": self.world_size, "rank": self.global_rank}  # nodes may be unequal
 
     def setup_environment(self) -> None:
+        granted_gpus.check()
         super().setup_environment()
         self.method = None
         self._synchronized = None

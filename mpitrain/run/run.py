@@ -32,7 +32,7 @@ from mpitrain.run.metrics import BELOW_LOOP, LoggedValues, Logger, Reporter
 from mpitrain.run.requests import Requests
 from mpitrain.run.saves import Intervals, Saves, find_methods
 from mpitrain.run.steps import StepCounter
-from mpitrain.runtime import exit_hooks, launch, records
+from mpitrain.runtime import exit_hooks, granted_gpus, launch, records
 from mpitrain.runtime.progress import Progress
 from mpitrain.utils.optimizer_list import members_of
 from mpitrain.utils.protocols import Group
@@ -120,6 +120,7 @@ class Run:
         _check_count("log_every", log_every, least=1)
         _check_count("retries", retries, least=0)
         names.unwrapped(model)  # raises unless it is a module
+        granted_gpus.check()
         optimizers = _find_optimizers(optimizer)
         checks.check_methods(find_methods(optimizers))
         optimizer = _outside_state(optimizer, state)

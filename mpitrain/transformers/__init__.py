@@ -45,7 +45,7 @@ from mpitrain import compressors, synchronizers
 from mpitrain.checkpoint.experiment import check_name
 from mpitrain.checkpoint.finished_runs import note_result
 from mpitrain.errors import UsageError
-from mpitrain.runtime import launch
+from mpitrain.runtime import granted_gpus, launch
 from mpitrain.synchronizers.checks import within_job
 from mpitrain.synchronizers.protocol import CompressorArgument, SynchronizerArgument
 from mpitrain.transformers.callback import Callback
@@ -102,6 +102,7 @@ def train(
     Example:
         `train(trainer, compressor="int8")`
     """
+    granted_gpus.check()
     method = _make_method(compressor, synchronizer)
     _check_trainer(trainer, has_method=method != (None, None))
     check_name(experiment)

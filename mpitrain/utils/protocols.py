@@ -1,6 +1,6 @@
 """The interfaces that the Communicator and its stand-ins (threaded ranks, one process) share."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -98,6 +98,9 @@ class Comm(Group, Protocol):
     def job_ranks(self) -> Sequence[int]: ...  # by rank: its rank before any `split`
     @property
     def device_backend(self) -> str: ...  # what carries GPU tensors, such as "mpi" or "nccl"
+    def uses_nccl(self, devices: Iterable[Any]) -> bool:
+        """Return whether NCCL carries all ranks' tensors on these devices. Collective."""
+
     def chosen(self, collective: str, nbytes: int) -> str: ...  # the algorithm behind "auto"
     def all_gather(self, x: Any, *args: Any, **kwargs: Any) -> Any: ...
     def broadcast(self, x: Any, root: int = 0, *args: Any, **kwargs: Any) -> Any: ...

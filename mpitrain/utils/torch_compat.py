@@ -308,6 +308,13 @@ def gloo_groups() -> dict[Any, Any]:
     return {group: store_of(group) for group, config in configs if "cpu:gloo" in config}
 
 
+@needs(NCCL, f"{_C10D}._world", "pg_backend_config")
+def nccl_groups() -> list[Any]:
+    """Return the registered process groups that use NCCL. Any thread may call it."""
+    configs = torch.distributed.distributed_c10d._world.pg_backend_config.copy()
+    return [group for group, config in configs.items() if "nccl" in config]
+
+
 @needs("the store of a process group", f"{_C10D}._world", "pg_map")
 def store_of(group: Any) -> Any:
     return _unlisted_stores.get(group) or torch.distributed.distributed_c10d._world.pg_map[group][1]

@@ -9,11 +9,10 @@ import pytest
 
 from mpitrain import config
 from mpitrain.cli.tuning import machine, search
-from mpitrain.cli.tuning.main import document
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.machine import DEFAULT
 from mpitrain.collectives.measured import measured
-from mpitrain.comm import table
+from mpitrain.comm import table, tuned_transports
 from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import UsageError
 
@@ -49,6 +48,8 @@ def test_only_rank_0_reads_and_all_have_the_same(comm, tmp_path):
         ("released table", "does not say with which MPI library"),
         ("library", "verified with library='Other MPI 1.0', and this rank has library="),
         ("path", "verified with path='/other/libmpi.so', and this rank has path='/"),
+        ("allocator", "verified with no PYTORCH_ALLOC_CONF, and this rank has PYTORCH_ALLOC_CONF="),
+        ("link", "host staging, not the tuning table's CUDA-aware MPI: it was not verified"),
         ("variable", "MPICH_GPU_SUPPORT_ENABLED='1', and this rank has no MPICH_GPU_SUPPORT"),
     ],
 )
@@ -57,7 +58,9 @@ def test_mpi_gets_device_pointers_only_in_the_setup_that_was_verified(
 ):
     monkeypatch.setenv("MPICH_GPU_SUPPORT_ENABLED", "1")
     released = Path(__file__).parents[1] / "pure/released/table.json"
-    document = {**json.loads(released.read_text()), "aware": ["intra", "inter"], "mapped": True}
+    document = {**json.loads(released.read_text()), "aware": ["intra", "inter"]}
+    if change == "link":
+        document["aware"] = ["intra" if comm.node_count > 1 else "inter"]
     other = {"library": {"library": "Other MPI 1.0"}, "path": {"path": "/other/libmpi.so"}}
     if change != "released table":
         document["aware_with"] = table.mpi_setup() | other.get(change, {})
@@ -65,11 +68,34 @@ def test_mpi_gets_device_pointers_only_in_the_setup_that_was_verified(
     first = comm.size - 1 if change == "variable" else 0
     if change == "variable" and comm.rank == first:
         monkeypatch.delenv("MPICH_GPU_SUPPORT_ENABLED")
+    if change == "allocator":
+        monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:True")
     found = table.shared(comm.mpi, variables(tmp_path / "table.json"))
-    assert found.takes_pointers((0, 0)) == (reason is None)
-    assert found.best and found.mapped
+    found = tuned_transports.for_job(found, comm)
+    assert bool(found.aware) == (reason is None)
+    assert found.best
     printed = capfd.readouterr().err
     assert reason in printed if reason and comm.rank == first else not printed
+
+
+@pytest.mark.parametrize("change", ["nothing", "library", "allocator", "nodes"])
+def test_cuda_ipc_gives_way_to_the_next_transport_aloud(comm, monkeypatch, capfd, change):
+    document = {"measured": ABOUT, "machine": FREE, "best": {}, "aware": ["intra"], "mapped": True}
+    setup = table.mpi_setup() | ({"library": "Other MPI 1.0"} if change == "library" else {})
+    tuned = measured(document | {"gates": True, "aware_with": setup}, TABLE)
+    nodes = tuple(range(comm.size)) if change == "nodes" else (0,) * comm.size
+    monkeypatch.setattr(comm, "nodes", nodes)
+    monkeypatch.setattr(comm, "node_count", len(set(nodes)))
+    if change == "allocator":
+        monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+
+    found = tuned_transports.for_job(tuned, comm)
+
+    is_dropped = change in ("allocator", "nodes")
+    assert found.mapped != is_dropped and bool(found.aware) == (change == "nothing")
+    assert found.gates == hasattr(comm.engine.runner, "library")
+    was_told = "not the tuning table's CUDA IPC" in capfd.readouterr().err
+    assert was_told == (is_dropped and comm.rank == 0)
 
 
 def test_an_unfit_table_stops_every_rank(comm, tmp_path):
@@ -125,7 +151,7 @@ def test_what_is_measured_makes_a_valid_table(comm):
     assert links.gamma > 0 and links.intra.alpha + links.intra.beta > 0
     assert bool(notes) == (comm.node_count == 1 or comm.local_size == 1)
     rows = search.best(comm, "all_reduce", [64, 4096], 6, links, said.append)
-    found = measured(document(ABOUT, links, {"all_reduce": rows}), TABLE)
+    found = measured(table.document(ABOUT, links, {"all_reduce": rows}), TABLE)
     assert found.find("all_reduce", comm.size, comm.node_count, 1 << 30) == rows[-1][3]
     assert len(said) == 2
 

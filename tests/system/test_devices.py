@@ -1,12 +1,7 @@
 """Which GPU a rank takes, told by torch's calls: there need be none."""
 
-import re
-
 import pytest
-import torch
 from launched import PROGRAMS, mpitrain
-
-from mpitrain.cli.doctor import pointers
 
 
 @pytest.mark.long
@@ -21,11 +16,13 @@ def test_each_rank_takes_its_gpu_before_mpi_begins(environ, gpus, ranks):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU: the trial has an answer")
-def test_the_trial_of_device_pointers_starts_and_tells_what_a_rank_died_of(environ, monkeypatch):
-    """Whatever else is missing here: no rank gets to a device, and both were started."""
-    for name, value in environ.items():
-        monkeypatch.setenv(name, value)
-    fine, said = pointers.answer(pointers.command())
-    assert not fine
-    assert re.search(r"crashes: exit code 1: mpitrain launch: rank \d of 2 on \S+ failed: ", said)
+@pytest.mark.parametrize(
+    "start", ["import mpitrain; mpitrain.init()", "torch.distributed.init_process_group('gloo')"]
+)
+def test_a_job_whose_torch_sees_no_granted_gpu_stops_before_training(environ, tmp_path, start):
+    (tmp_path / "train.py").write_text(f"import torch; {start}; print('training')")
+    granted = {"SLURM_JOB_ID": "7", "SLURMD_NODENAME": "node", "SLURM_GPUS_ON_NODE": "4"}
+    environ = environ | granted | {"CUDA_VISIBLE_DEVICES": "99"}
+    ended = mpitrain("launch", "-n", 1, tmp_path / "train.py", environ=environ, code=1)
+    assert "granted GPUs (SLURM_GPUS_ON_NODE=4), but would train on CPUs" in ended.stderr
+    assert "training" not in ended.stdout

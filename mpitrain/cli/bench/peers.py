@@ -106,6 +106,7 @@ def own_group(comm):
 @cache
 def nccl_group(comm):
     """Return a group of torch.distributed over NCCL. Collective."""
+    allow_nccl_groups(comm)
     dist = gloo_group(comm)
     if not dist.is_nccl_available():
         raise UsageError("--peers=ddp_nccl: this torch was built without NCCL; use ddp")
@@ -121,3 +122,9 @@ def end(comm):
         nccl_group.cache_clear()
         dist.destroy_process_group()
         comm.barrier()
+
+
+def allow_nccl_groups(comm):
+    """Keep `comm` on NCCL beside a peer's group: the contenders take turns."""
+    if comm.engine.nccl is not None:
+        comm.engine.nccl.is_default = False

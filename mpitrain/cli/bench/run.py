@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import mpitrain
+from mpitrain.cli.bench import peers
 from mpitrain.cli.bench.provenance import provenance
 from mpitrain.cli.common.args import Parser, add_options
 from mpitrain.cli.common.format import format_table
@@ -59,6 +60,7 @@ def main(argv: list[str]) -> int:
     """Measure each entry point; rank 0 reports. All ranks must call it."""
     args = check(argv)
     comm = mpitrain.init()
+    peers.allow_nccl_groups(comm)
     measured = provenance(comm, ["mpitrain", "bench", *map(shlex.quote, argv)])
     rows: list[tuple[str, ...]] = [("", "plain ms", "Run ms", "more %", "95 % interval")]
     for entry in args.entries:

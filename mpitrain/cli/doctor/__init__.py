@@ -4,12 +4,12 @@
     links    of those, the network's: what its ports promise, what a message gets
     shared_writes   of those, whether writes from several nodes survive
     checks   what that means; pure
-    transports   launches `transport_trial` for each GPU transport, and recommends one
+    transports   launches the trial of each GPU transport, and recommends one
     training     launches `training_trial`, which checks each of `training_loops`
     nested_launch   starts the ranks of both kinds of trial
     finding  what a check returns
 
-    installation, pointers   facts of one process, for `main` as well
+    installation   facts of one process, for `main` as well
 
 What one process can find out by itself: see `main`.
 """

@@ -14,6 +14,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from mpitrain import config
 from mpitrain.cli.doctor import links, shared_writes
 from mpitrain.runtime import launch
 from mpitrain.utils import filesystem, rdma, shared_memory
@@ -181,7 +182,8 @@ def torch_facts():
     except Exception:  # that is for `mpitrain doctor` to say
         return {}
     found = {"threads": torch.get_num_threads()}
-    found["granted_gpus"] = 0 if torch.xpu.is_available() else launch.allocation().node_gpus
+    is_exempt = torch.xpu.is_available() or config.allows_cpu()
+    found["granted_gpus"] = 0 if is_exempt else launch.allocation().node_gpus
     if torch.cuda.is_available() and torch.cuda.device_count():
         which = launch.identity().local_rank % torch.cuda.device_count()
         with contextlib.suppress(RuntimeError):  # a failed driver: `check_gpus` names the host

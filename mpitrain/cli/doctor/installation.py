@@ -1,12 +1,12 @@
 """Collects the fields of `doctor.main.Facts` on installed packages and shared memory."""
 
 import contextlib
+import glob
 import importlib.metadata
 import shutil
 from typing import Any
 
 from mpitrain import config
-from mpitrain.cli.doctor import pointers
 from mpitrain.errors import UsageError
 from mpitrain.utils import shared_memory
 
@@ -46,7 +46,7 @@ def native() -> dict[str, Any]:
         "again": library is None or library.again is not None,
         "variant": library.mt_folds()[0].decode() if library else "",
         "kernels": device_folds.load()[1],
-        "gpu_files": pointers.gpu_files(),
+        "gpu_files": len(glob.glob("/dev/nvidia[0-9]*")),
         "compiler": shutil.which("cc") or shutil.which("gcc") or "",
     }
 

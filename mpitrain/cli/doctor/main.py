@@ -15,9 +15,11 @@ import tempfile
 from dataclasses import asdict, dataclass, field
 
 from mpitrain.cli.common.args import Parser
-from mpitrain.cli.doctor import installation, libraries, pointers
+from mpitrain.cli.doctor import installation, libraries
 from mpitrain.cli.doctor.finding import Finding, count_verdicts, for_scripts, summarize
 from mpitrain.cli.launcher.ranks import in_ranks
+from mpitrain.cli.transports import selection
+from mpitrain.cli.transports.launcher import SECONDS, TrialLauncher
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils import rdma, resources, shared_memory
@@ -95,7 +97,7 @@ def gather():
     job, launcher = launch.allocation(), facts.get("mpiexec", "")
     needs_job = "/pals/" in launcher or launcher.endswith("/srun") and not job.job
     if facts.get("gpus") and launcher and not needs_job:
-        facts["pointers"] = pointers.answer(pointers.command())[1]
+        facts["pointers"] = selection.try_one(TrialLauncher(2), selection.AWARE).describe()
     facts |= installation.memory() | libraries.gather()
     facts |= {"job": job.job, "job_nodes": job.nodes, "memlock": rdma.low_memlock(),
               "fork_hazard": rdma.fork_hazard(), "cores": launch.cores(),
@@ -213,6 +215,16 @@ def check_native(facts):
             f"{remedy}, then {resources.how_to_build()}; without it communication is slower")
 
 
+def check_gpu(facts):
+    if facts.gpu_files and not facts.gpus:
+        return ("WARN", f"{facts.gpu_files} GPUs in /dev, and torch {facts.torch} sees none",
+                "install a torch for CUDA and a matching driver; see CUDA_VISIBLE_DEVICES")
+    said = [f"{facts.gpus} GPUs, on which mpitrain was never run" if facts.gpus else "no GPU",
+            facts.kernels or "kernels built",
+            facts.pointers and f"CUDA-aware MPI: {facts.pointers}"]
+    return "PASS", "; ".join(filter(None, said)), ""
+
+
 def check_torch(facts):
     if facts.torch_error:
         return "FAIL", f"torch: {facts.torch_error}", "pip install torch (2.10 or newer)"
@@ -278,7 +290,7 @@ def check_versions(facts):
 CHECKS = {
     "python": check_python, "mpi library": check_mpi, "thread level": check_thread_level,
     "one mpi": check_one_mpi, "launcher": check_launcher, "alone": check_alone,
-    "native": check_native, "gpu": pointers.check, "torch": check_torch, "h5py": check_h5py,
+    "native": check_native, "gpu": check_gpu, "torch": check_torch, "h5py": check_h5py,
     "allocation": check_allocation, "fork": check_fork, "shared memory": check_shared_memory,
     "locked memory": check_locked_memory, "private names": check_private_names,
     "versions": check_versions,
@@ -304,7 +316,7 @@ def main(argv):
                         "--mpi")
     parser.add_argument("--directory", default=".", help="with --mpi or --train: the checkpoint "
                         "directory")
-    parser.add_argument("--transport-timeout", type=int, default=pointers.SECONDS,
+    parser.add_argument("--transport-timeout", type=int, default=SECONDS,
                         metavar="SECONDS", help="with --mpi on GPUs: time limit for the trial of "
                         "each transport (default: %(default)s); 0 skips the trials")
     parser.add_argument("--train", action="store_true", help="compare the ranks, then train, save "

@@ -3,22 +3,19 @@
 import contextlib
 import os
 import shlex
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import NamedTuple
 
 from mpitrain import config
-from mpitrain.cli.doctor import pointers, transport_trial
 from mpitrain.cli.doctor.facts import Facts
-from mpitrain.cli.launcher import command, job
+from mpitrain.cli.launcher import command
+from mpitrain.cli.transports import trial
+from mpitrain.cli.transports.launcher import GRACE_SECONDS, TrialLauncher
 from mpitrain.errors import Timeout, UsageError
 from mpitrain.runtime import exit_hooks, launch
 from mpitrain.utils import run_clock
 
-GRACE_SECONDS = 2 * job.GONE_SECONDS  # for the launcher to end a trial
 MAX_PLACEMENTS = 5  # that `placements` yields
 # Prefixes of the variables that tie a process to the enclosing job, besides those that
 # `launch.rank_environment` removes. The user's MPI and NCCL settings must reach the trials.
@@ -31,37 +28,12 @@ ENCLOSING_JOB = (
 )
 
 
-class TrialLauncher(NamedTuple):
-    """One way to start a trial's ranks."""
-
-    size: int
-    options: list[str]
-    env: dict[str, str]
-    directory: str | None  # shared by the nodes
-
-    def run(
-        self, module: str, arguments: list[str], seconds: int, log: Path | None = None
-    ) -> tuple[bool, str]:
-        """Return whether the trial that `arguments[0]` names has passed, and its answer."""
-        name = arguments[0]
-        with tempfile.TemporaryDirectory(
-            prefix=".mpitrain-doctor-", dir=self.directory, ignore_cleanup_errors=True
-        ) as run_dir:
-            # The launcher enforces the limit, because it also ends the ranks of other nodes.
-            options = [*self.options, "--run-dir", run_dir, "--timeout", str(seconds)]
-            argv = [*pointers.command(0, module, self.size, options), *arguments]
-            passed, line = pointers.answer(argv, seconds + GRACE_SECONDS, name, self.env, log)
-        if line.startswith(f"crashes: exit code {job.TIMED_OUT}:"):
-            line = f"hangs: no answer after {seconds} s"
-        return passed, line.removeprefix(f"{name}: ").replace("mpitrain launch: ", "")
-
-
 def find_launcher(ranks: list[Facts], env: dict[str, str], seconds: int) -> TrialLauncher | str:
     """Return the first placement on which ranks start, or why there is none."""
     directory = None if ranks[0].writes else ranks[0].directory
     for size, options in placements(ranks):
         launcher = TrialLauncher(size, options, env, directory)
-        passed, cause = launcher.run(transport_trial.__name__, ["launch"], seconds)
+        passed, cause = launcher.run(trial.__name__, ["launch"], seconds)
         if passed:
             return launcher
     return f"a nested launch {cause}"

@@ -12,9 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from mpitrain.cli.doctor import checks, facts, nested_launch, pointers, training_trial
+from mpitrain.cli.doctor import checks, facts, nested_launch, training_trial
 from mpitrain.cli.doctor.facts import Facts
 from mpitrain.cli.doctor.finding import Finding
+from mpitrain.cli.transports.launcher import SECONDS
 from mpitrain.errors import Error, Timeout
 from mpitrain.runtime import exit_hooks, launch
 from mpitrain.utils import filesystem
@@ -115,7 +116,7 @@ def run_nested(
 ) -> list[Finding]:
     """Return the findings, or none if no launch reaches all nodes."""
     folder.mkdir()
-    launcher = nested_launch.find_launcher(ranks, env | settings(folder), pointers.SECONDS)
+    launcher = nested_launch.find_launcher(ranks, env | settings(folder), SECONDS)
     if isinstance(launcher, str) or launcher.size < len(ranks):
         return []
     findings: list[Finding] = []

@@ -16,8 +16,8 @@ import mpitrain
 from mpitrain import config
 from mpitrain.cli.bench import peers, step
 from mpitrain.cli.common.statistics import median, quartiles, ratios
-from mpitrain.cli.doctor import pointers
 from mpitrain.cli.doctor.finding import Finding
+from mpitrain.cli.transports.launcher import say_right
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils import filesystem
@@ -134,6 +134,7 @@ def run_check(name: str, folder: Path, seconds: int, gpus: int) -> Finding:
 
     launch.load_mpi().COMM_WORLD.Barrier()  # all have imported torch, and the last finding is out
     comm = mpitrain.init(timeout=seconds / 2)  # its Timeout can name the missing rank
+    peers.allow_nccl_groups(comm)
     if gpus and comm.device.type == "cpu":
         raise UsageError("this rank cannot use the job's GPU; look for other processes on it")
     if name in OTHER_CHECKS:
@@ -168,7 +169,8 @@ def main(folder: Path, seconds: int, gpus: int, names: list[str]) -> None:
             with (folder / "findings.jsonl").open("a") as file:
                 print(json.dumps(finding), file=file)
     finish()
-    pointers.say("training", rank, [])
+    if rank == 0:
+        say_right("training")
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from mpitrain import config
 from mpitrain.errors import UsageError
 from mpitrain.runtime import launch
 from mpitrain.utils.refusals import allow
@@ -14,6 +15,7 @@ def with_ranks(
     ranks, rest = _take_ranks(argv)
     if in_ranks():
         allow("same_batches")  # the data does not matter to a timing
+        config.prefer("ALLOW_CPU", "1")  # nor is a timing of CPUs a waste of the job's GPUs
         return run(rest)
     check(rest)
     from mpitrain.cli.launcher import main as launcher

@@ -3,8 +3,10 @@
 from mpitrain import config
 from mpitrain.cli.common.args import Parser
 from mpitrain.cli.launcher.ranks import with_ranks
+from mpitrain.cli.preflight import transport
 from mpitrain.cli.preflight.judge import best, judge
 from mpitrain.errors import UsageError
+from mpitrain.runtime import granted_gpus
 from mpitrain.runtime.preemption import outcome
 from mpitrain.utils import filesystem
 
@@ -13,17 +15,31 @@ MEASUREMENTS = 3  # a node is bad if it is slow in each: one that something dist
 
 def main(argv):
     """Start ranks that measure, or measure in a rank; return the exit code: 1 for a bad node."""
-    return with_ranks("mpitrain.preflight", argv, check, run)
+    if not any(word.partition("=")[0] == "--transports" for word in argv):
+        return with_ranks("mpitrain.preflight", argv, check, run)
+    chosen, options = make_parser().parse_known_args(argv)
+    if not (ranks := chosen.ranks or "2").isdecimal():
+        raise UsageError(f"-n {ranks}: give a number of ranks")
+    exclude = ["--exclude", chosen.exclude] if chosen.exclude else []
+    transport.choose(chosen.transports, int(ranks), [*options, *exclude])
+    return 0
 
 
 def check(argv):
     """Return the options; raises UsageError."""
+    return make_parser().parse_args(argv)
+
+
+def make_parser():
     parser = Parser(prog="mpitrain preflight", allow_abbrev=False, description="Compare the nodes "
                     "of a job with each other, in under a minute, and list the bad ones.")
     parser.add_argument("-n", "--ranks", help="ranks to start, outside a job (default: 2)")
     parser.add_argument("--exclude", metavar="FILE", help="list the bad nodes in this file, "
                         "for mpitrain launch --exclude and sbatch --exclude")
-    return parser.parse_args(argv)
+    parser.add_argument("--transports", metavar="RUN_DIR", help="instead, find the fastest GPU "
+                        "transport for a launch with this --run-dir, unless it gets NCCL; all "
+                        "other options go to mpitrain launch")
+    return parser
 
 
 def run(argv):
@@ -32,7 +48,12 @@ def run(argv):
     import mpitrain
     from mpitrain.cli.preflight.measure import measure
 
+    allows_cpu = config.allows_cpu()
+    config.prefer("ALLOW_CPU", "1")  # one node without its GPUs is a bad node, and no error
     comm = mpitrain.init(device_backend="mpi")
+    if all(comm.all_gather_object(comm.device.type == "cpu")) and not allows_cpu:
+        config.prefer("ALLOW_CPU", "0")
+        granted_gpus.check(comm.device)
     nodes = measure(comm)
     for _ in range(MEASUREMENTS - 1):
         if any(judge(nodes)):  # every rank has the same figures, and so the same answer

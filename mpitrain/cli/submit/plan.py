@@ -154,8 +154,9 @@ def values(run, site, site_name, nodes, time, kind="train", script="", array="")
         "max_requeues": run.max_requeues, "warn_seconds": run.warn_seconds,
         **restarts.values(run, site, site_name, nodes, kind),
     }
-    found["launch"] = _launch_line(site, kind, per_node, found["cpus_per_rank"],
-                                   found["stage_option"])
+    found["placement"] = _placement(site, kind, per_node, found["cpus_per_rank"],
+                                    found["stage_option"])
+    found["launch"] = _launch_line(site, kind, found["placement"])
     return kinds.get(kind) or TEMPLATES[site.scheduler][0], found
 
 
@@ -199,9 +200,9 @@ def _queue(site, run, nodes):
     return [f"-q {site.queues[str(max(fitting))]}"]
 
 
-def _launch_line(site, kind, per_node, cpus, stage_option):
-    """Return the one line that starts the ranks."""
-    line = '"$python" -m mpitrain launch -n "$ranks"' + stage_option
+def _placement(site, kind, per_node, cpus, stage_option):
+    """Return the options of `mpitrain launch` that say where and how the ranks start."""
+    line = '-n "$ranks"' + stage_option
     if site.launch_by:
         by = site.launch_by.replace("{ranks}", "$ranks").replace("{ranks_per_node}", str(per_node))
         line += f' --by "{by.replace("{cpus_per_rank}", str(cpus))}"'
@@ -209,6 +210,12 @@ def _launch_line(site, kind, per_node, cpus, stage_option):
         line += ' --nodes "$nodes"'
         if kind == "train":
             line += ' --exclude "$run_dir/exclude"'
+    return line
+
+
+def _launch_line(site, kind, placement):
+    """Return the one line that starts the ranks."""
+    line = f'"$python" -m mpitrain launch {placement}'
     if kind in restarts.KINDS:  # before bash 4.4, `set -u` refuses an empty array
         line += ' \\\n    ${restart_options[@]+"${restart_options[@]}"}'
     keep = "--keep-stop " if kind != "scaling" and site.scheduler != "local" else ""

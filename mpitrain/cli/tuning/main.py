@@ -1,19 +1,20 @@
 """The command `mpitrain tune`: options, then measuring in ranks, then writing."""
 
+import os
 import shlex
 from pathlib import Path
 
 from mpitrain import config
 from mpitrain.cli.bench.provenance import provenance
 from mpitrain.cli.common.args import Parser, parse_names, parse_sizes
-from mpitrain.cli.doctor import gates, mapping, pointers
 from mpitrain.cli.launcher.ranks import in_ranks, with_ranks
+from mpitrain.cli.transports import selection
+from mpitrain.cli.transports.launcher import TrialLauncher
 from mpitrain.cli.tuning import openmpi
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.measured import LINKS
 from mpitrain.comm import table
 from mpitrain.errors import UsageError
-from mpitrain.runtime import launch
 
 
 def main(argv):
@@ -22,13 +23,24 @@ def main(argv):
     if chosen.table:
         export(table.read(chosen.table), chosen.export_openmpi)
         return 0
-    if not in_ranks():
-        nodes = launch.allocation().nodes
-        aware = pointers.links(nodes)
-        argv = [*argv, *(["--aware", ",".join(aware)] if aware else []),
-                *(["--mapped"] if mapping.works(nodes) else []),
-                *(["--gates"] if gates.works() else [])]
+    if not in_ranks() and selection.has_cuda_driver():
+        argv = [*try_transports(chosen.ranks or "2"), *argv]
     return with_ranks("mpitrain.tuning", argv, check, run)
+
+
+def try_transports(ranks):
+    """Try the GPU transports over MPI; return the options that turn the fastest on."""
+    launcher = TrialLauncher(ranks, directory="." if os.access(".", os.W_OK) else None)
+    passed = selection.try_over_mpi(launcher, lambda text: print(text, flush=True))
+    if not passed:
+        return []
+    best = selection.fastest(passed)
+    # Stream waits let the host run ahead, which no timing of one collective shows. They serve the
+    # jobs that a faster transport does not cover.
+    waits = [result for result in passed if result.transport == selection.STREAM_WAITS]
+    used = waits[0] if waits and best.transport == selection.HOST_STAGING else best
+    print(f"jobs like this one use {used.transport} where they do not use NCCL", flush=True)
+    return [flag for result in (best, *waits) for flag in selection.tune_flags(result)]
 
 
 def check(argv):
@@ -65,6 +77,7 @@ def run(argv):
     """Measure and write. Collective; returns the exit code."""
     chosen = check(argv)
     config.prefer("TABLE", "none")
+    config.prefer("ALLOW_CPU", "1")
     import mpitrain
 
     comm = mpitrain.init(device_backend="mpi")
@@ -84,19 +97,11 @@ def run(argv):
     about = provenance(comm, ["mpitrain", "tune", *map(shlex.quote, argv)])
     about["where"] = "; ".join([about["where"], *notes])
     if comm.rank == 0:
-        save({**document(about, measured, found), "aware": chosen.aware, "mapped": chosen.mapped,
-              "gates": chosen.gates, **({"aware_with": table.mpi_setup()} if chosen.aware else {})},
-             chosen)
+        setup = {"aware_with": table.mpi_setup()} if chosen.aware or chosen.mapped else {}
+        save({**table.document(about, measured, found), "aware": chosen.aware,
+              "mapped": chosen.mapped, "gates": chosen.gates, **setup}, chosen)
     mpitrain.shutdown()
     return 0
-
-
-def document(about, measured, found):
-    """Return the table as it is written: see `collectives.measured`. Pure."""
-    return {"measured": about,
-            "machine": {"intra": list(measured.intra), "inter": list(measured.inter),
-                        "gamma": measured.gamma, "adapters": measured.adapters},
-            "best": found}
 
 
 def save(written, chosen):

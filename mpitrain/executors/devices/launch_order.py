@@ -12,6 +12,9 @@ even on different communicators. It votes for the arrived collective with the lo
 lowest of the whole job wins in the end. Arrival cannot serve as a vote, because a promise for a
 collective that some rank has not submitted could block the one that this rank waits for.
 
+In each all-reduce, a rank may also say that it cannot use NCCL: its tensor is on another GPU, or
+the program has a group of its own. All ranks then do that collective by host staging.
+
 A wait therefore blocks the host until the other hosts have called, but never for a GPU. A missing
 rank is found in MPI, where the watchdog names it, and no kernel spins for it meanwhile.
 """
@@ -26,13 +29,14 @@ from typing import Any, NamedTuple
 
 import numpy
 
-from mpitrain.errors import Broken, Disagreement
+from mpitrain.errors import Broken, Disagreement, UsageError
 from mpitrain.executors.devices.crossing import POLL, Delivered
 from mpitrain.executors.engine.lane import Work
 from mpitrain.executors.runners.spans import Span, span_of
 from mpitrain.utils import run_clock
 
 Key = tuple[str, int]  # the channel's name and the sequence number, equal on all ranks
+PROMISE, VETO, NO_NCCL = range(3)  # a rank's vote; the highest counts
 
 
 class NcclCall(NamedTuple):
@@ -60,55 +64,104 @@ class LaunchOrder:
         if self._promised == key:
             self._promised = None
         if won:
-            self._arrived.remove(key)
+            self._arrived.discard(key)
 
 
 class NcclOperation(Delivered):
-    """An entry of a channel, like `Operation`. For the engine it ends when it is launched."""
+    """An entry of a channel, like `Operation`. For the engine it ends when it is launched.
+
+    stage: Returns the same collective by host staging, and makes that the Work's `crossing`. It is
+        None for a compressed exchange.
+    """
 
     alone = True  # its all-reduces share one tag
-    held = False
     host_driven = False
-    plan = SimpleNamespace(algorithm="nccl")  # for the trace
 
     def __init__(
-        self, work: Work, call: NcclCall, all_reduce_max: Callable[[Span], Any], *operands: Span
+        self,
+        work: Work,
+        call: NcclCall,
+        all_reduce_max: Callable[[Span], Any],
+        stage: Callable[[], Any] | None,
+        *operands: Span,
     ) -> None:
         super().__init__(work, operands[0].device)
         self._engine, self._nccl = work.lane.engine, work.lane.engine.nccl
         self._enqueue, self._digest = call
         self._tensors = [operand.owner for operand in operands]
         self._produced = self.device.record()
-        self._flags = numpy.zeros(3, numpy.int64)  # digest, -digest, veto
+        self._flags = numpy.zeros(3, numpy.int64)  # digest, -digest, vote
         span = span_of(self._flags, "all_reduce")
         self._all_reduce: Any = all_reduce_max(span).operation(work, span, self._flags)
         self._key: Key | None = None  # set once all ranks have arrived
         self._reducing = False
+        self._stage = stage
+        self._staged: Any = None  # what `stage` has returned
         # For error messages: unlike `work`, it keeps no tensor alive.
         self.label = Work(self._engine, work.lane, work.what, call=work.call)
 
+    @property
+    def held(self) -> bool:
+        return self._staged is not None and self._staged.held
+
+    @property
+    def plan(self) -> Any:
+        """For the trace."""
+        return SimpleNamespace(algorithm="nccl") if self._staged is None else self._staged.plan
+
     def start(self, runner: object) -> list[object]:
-        if not self._reducing:
-            veto = self._key is None or not self._nccl.order.vote(self._key)
-            self._flags[:] = self._digest, -self._digest, veto
+        if self._staged is None and not self._reducing:
+            self._flags[:] = self._digest, -self._digest, self._vote()
             self._reducing = True
-        runs: list[object] = self._all_reduce.start(runner)
-        self.run = self._all_reduce.run
+        inner = self._staged or self._all_reduce
+        runs: list[object] = inner.start(runner)
+        self.run = inner.run
         return runs
 
+    def _vote(self) -> int:
+        if self._nccl.find_obstacle(tensor.device for tensor in self._tensors):
+            return NO_NCCL
+        return PROMISE if self._key is not None and self._nccl.order.vote(self._key) else VETO
+
     def end(self, run: object) -> bool:
+        if self._staged is not None:
+            has_ended: bool = self._staged.end(run)
+            self.run = self._staged.run
+            return has_ended
         if not self._all_reduce.end(run):
             return False
         self._reducing, self.run = False, None
-        highest, negated_lowest, veto = self._flags.tolist()
+        highest, negated_lowest, vote = self._flags.tolist()
         if highest != -negated_lowest:
             raise self._disagreement()
         self._key = self.work.lane.name, self.work.place
-        self._nccl.order.close_vote(self._key, won=not veto)
-        if not veto:
+        self._nccl.order.close_vote(self._key, won=vote != VETO)
+        if vote == NO_NCCL:
+            self._switch_to_host_staging()
+        elif vote == PROMISE:
+            if self._nccl.find_obstacle():  # the program has made its group since the vote
+                raise self._late_group()
             self.label.place = self.work.place
             self._nccl.launch(self)
-        return not veto
+        return bool(vote == PROMISE)
+
+    def _switch_to_host_staging(self) -> None:
+        if (stage := self._stage) is None:
+            raise self._late_group()
+
+        def begin(*_: object) -> None:
+            self._staged = stage()
+
+        # Its copies follow the current stream, which here must have waited for the operands.
+        self.ask(self.device.compute, begin, self._tensors, self._produced)
+        self._stage, self._tensors, self._all_reduce = None, [], None
+
+    def _late_group(self) -> UsageError:
+        return UsageError(
+            f"{self.work.what}: the program has made an NCCL process group while mpitrain was "
+            "using NCCL, and the two could deadlock; make the group before the optimizer and "
+            "before asynchronous collectives, or call mpitrain.init(device_backend='mpi')"
+        )
 
     def enqueue(self, group: object) -> None:
         """Enqueue the collective on a side stream, after the kernels that produce its operands."""
@@ -124,7 +177,7 @@ class NcclOperation(Delivered):
 
     def leave(self) -> None:
         super().leave()
-        self._tensors, self._all_reduce = [], None
+        self._stage, self._tensors, self._all_reduce = None, [], None
 
     def order(self) -> None:
         self._raise_if_aborted()

@@ -33,6 +33,7 @@ class Call:
     aware: Plan | None = None  # CUDA-aware MPI
     mapped: list[tuple[Segment, Plan]] | None = None  # between mapped device windows
     nccl: NcclCall | None = None
+    staged: Callable[[], Call] | None = None  # returns the host staging that may replace those
     prepared: Prepared | None = None
     again: Any = None  # see `fast_path.make_shortcut`
     digest: int = field(init=False)
@@ -95,14 +96,21 @@ def start_swap(
         algorithm = swap.algorithm(to, source)
         return make_plan(algorithm, rank, size, count, dtype, piece=caller.engine.piece)
 
-    call = Call(f"swap {dtype.name} x {span.count}" + " on a device" * bool(span.device))
+    name = f"swap {dtype.name} x {span.count}" + " on a device" * bool(span.device)
+    count = span.count
+
+    def staged() -> Call:
+        """Copy the first half to the host and the second back, as in a 2-rank all-gather."""
+        parts = segments("all_gather", count, dtype.itemsize, 0, 2)
+        return Call(name, parts=[(part, Call(name, plan(part.count))) for part in parts])
+
+    call = Call(name, staged=staged)
     if caller.engine.nccl and caller.suits_nccl(lane, span):
         call.nccl = caller.engine.nccl.call("swap", to=to, source=source)
     elif span.device is None or to == source == rank:
         call.plan = plan(span.count)
     elif caller.aware:
         call.aware = plan(span.count)
-    else:  # the first half is copied to the host and the second back, as in a 2-rank all-gather
-        staged = segments("all_gather", span.count, dtype.itemsize, 0, 2)
-        call.parts = [(segment, Call(call.what, plan(segment.count))) for segment in staged]
+    else:
+        call = staged()
     return caller.launch(lane, call, span, value, what)

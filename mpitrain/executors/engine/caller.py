@@ -4,7 +4,7 @@ A Caller belongs to one Communicator. It is given the chooser as a function, so 
 (`collectives.choose`, later a measured table) stays outside the executors.
 """
 
-from functools import partial
+from functools import cache, partial
 from numbers import Integral
 
 import numpy
@@ -27,6 +27,7 @@ from mpitrain.executors.runners.dtypes import check_op
 from mpitrain.executors.runners.node import Exchange
 from mpitrain.executors.runners.plan import Plan, make_plan
 from mpitrain.executors.runners.spans import Span, address_in, span_of
+from mpitrain.utils import nccl_groups
 
 KEPT = 1000  # calls with their plans: where lengths vary with the data there is no end of new ones
 KEPT_BYTES = 64 << 20  # of those plans: that of a ring on 4096 ranks takes 8 MiB
@@ -48,18 +49,22 @@ class Caller:
         self.choose = choose
         self.reproducible = reproducible
         self.machine = measured.machine if measured else DEFAULT
-        self.aware = bool(measured) and measured.takes_pointers(nodes)
-        self.mapped = bool(measured) and measured.mapped and len(set(nodes)) == 1
-        # the native part, if streams wait for the host: not where the engine's thread, which serves
-        # other Communicators too, uses the device
-        self.gates = (getattr(engine.runner, "library", None) if measured and measured.gates
-                      and not (measured.aware or measured.mapped) else None)
+        self.use_transports(measured)
         self._calls = {}
         self._nbytes = 0     # of their plans
         self._meetings = {}  # (lane, what): its Call
         self._like = {}      # by what `repeat` looks at: those of _calls that it may do
         if engine.again is not None:
             self.repeat = partial(engine.again.repeat, self._like, self.repeat)
+
+    def use_transports(self, measured):
+        """Send device tensors as `measured` says, or by host staging. Before the first of them."""
+        self.aware = bool(measured) and measured.takes_pointers(self.nodes)
+        self.mapped = bool(measured) and measured.mapped and len(set(self.nodes)) == 1
+        # the native part, if streams wait for the host: not where the engine's thread, which serves
+        # other Communicators too, uses the device
+        self.gates = (getattr(self.engine.runner, "library", None) if measured and measured.gates
+                      and not (measured.aware or measured.mapped) else None)
 
     def start(self, lane, collective, span, op, algorithm, *, root=0, bounds=None, value=None,
               what=None):
@@ -160,20 +165,22 @@ class Caller:
             self._launch(lane, operation, call, blocking)
         return work
 
-    def _nccl_operation(self, work, call, *operands):
+    def _nccl_operation(self, work, call, stage, *operands):
         def all_reduce_max(flags):
             return self.call_of(work.lane, "all_reduce", flags, "max", "auto")
 
-        self.engine.nccl.check_device(operands[0].owner, call.what)
         launch = call.nccl._replace(digest=call.digest ^ call.nccl.digest)
-        return NcclOperation(work, launch, all_reduce_max, *operands)
+        return NcclOperation(work, launch, all_reduce_max, stage, *operands)
 
     def operation(self, lane, call, span, value, what=None):
         """Return the Operation that does `call` on `span` in `lane`, not submitted yet."""
         work = Work(self.engine, lane, what or call.what, value, span.settle, call.what)
         if call.nccl is not None:
-            work.crossing = self._nccl_operation(work, call, span)
+            work.crossing = self._nccl_operation(
+                work, call, lambda: self._stage(work, call.staged(), span), span)
             return work.crossing
+        if (call.aware or call.mapped) and self._gives_way(call):
+            call = call.staged()
         if call.aware is not None:
             work.crossing = Aware(work, span.device, span.owner, call.aware)
             return work.crossing
@@ -182,6 +189,20 @@ class Caller:
             return work.crossing
         if call.parts is None:
             return call.operation(work, span, span.owner)
+        return self._stage(work, call, span)
+
+    def _gives_way(self, call):
+        """Say whether the program has made an NCCL group since `init`: see `nccl_groups`."""
+        if not nccl_groups.program_has_one():
+            return False
+        if nccl_groups.all_ranks_have_one(len(self.engine.lanes[0].ranks)):
+            return True
+        raise UsageError(f"{call.what}: an NCCL process group of some ranks could deadlock with "
+                         "CUDA-aware MPI or CUDA IPC; make the group before mpitrain.init(), or "
+                         "set MPITRAIN_TABLE=none")
+
+    def _stage(self, work, call, span):
+        """Return the Crossing that does the parts of `call` on `span`, in host memory."""
         work.crossing = Crossing(work, self._device(span), span.owner, span.owner,
                                  [segment for segment, _ in call.parts])
 
@@ -198,7 +219,8 @@ class Caller:
         call = self.call_of(lane, "reduce_scatter", source, op, "auto")
         work = Work(self.engine, lane, call.what)
         if call.nccl is not None:
-            operation = work.crossing = self._nccl_operation(work, call, source, target)
+            stage = partial(self._stage_into, work, call, source.owner, target)
+            operation = work.crossing = self._nccl_operation(work, call, stage, source, target)
         elif isinstance(call.plan, Exchange):
             operation = Operation(work, call.plan.with_output(target.address), source.address,
                                   keep=(source.owner, target.owner))
@@ -207,32 +229,45 @@ class Caller:
         self._launch(lane, operation, call, blocking)
         return work
 
+    def _stage_into(self, work, call, source, target):
+        """Return the Crossing of `reduce_scatter_into`. Host staging needs a copy to work on."""
+        copy = source.clone()
+
+        def settle():
+            target.device.retain(copy)
+            target.owner.copy_(copy.view(self.size, -1)[self.rank])
+        work.settle = settle
+        return self._stage(work, call.staged(), span_of(copy, "reduce_scatter"))
+
     def all_to_all(self, lane, source, target, value, blocking, what=None):
         """Submit an all-to-all from span `source` to `target`; return its Work."""
         call = Call(f"all_to_all {source.dtype.name} x {source.count}{_place(source)}")
         work = Work(self.engine, lane, what or call.what, value, call=call.what)
-        operation = partial(blocks.equal_blocks, self, work)
         if self.size == 1:
             work.ended = True
             return work
         if source.device is None:
-            self._launch(lane, operation(source, target), call, blocking)
+            self._launch(lane, blocks.equal_blocks(self, work, source, target), call, blocking)
             return work
+        stage = partial(self._stage_all_to_all, work, source, target)
         if self.engine.nccl and self.suits_nccl(lane, source):
             call.nccl = self.engine.nccl.call("all_to_all")
-            work.crossing = self._nccl_operation(work, call, source, target)
-            self._launch(lane, work.crossing, call, blocking)
-            return work
+            work.crossing = self._nccl_operation(work, call, stage, source, target)
+        else:
+            stage()
+        self._launch(lane, work.crossing, call, blocking)
+        return work
+
+    def _stage_all_to_all(self, work, source, target):
         segments = staging.segments("all_to_all", source.count, source.dtype.itemsize, self.rank,
                                     self.size, nbytes=staging.SEGMENT)
         work.crossing = Crossing(work, self._device(source), source.owner, target.owner, segments)
 
         def make(number, here, there, keep):
             count = segments[number].count
-            return operation(Span(here, count, source.dtype, keep),
-                             Span(there, count, source.dtype, keep))
-        self._launch(lane, work.crossing.fill(make), call, blocking)
-        return work
+            return blocks.equal_blocks(self, work, Span(here, count, source.dtype, keep),
+                                       Span(there, count, source.dtype, keep))
+        return work.crossing.fill(make)
 
     def all_to_all_v(self, lane, source, sent, target, received, value, what=None):
         """Submit an all-to-all of `sent` and `received` elements per rank; return its Work."""
@@ -248,7 +283,7 @@ class Caller:
         call = Call(f"compressed exchange {spans[0].dtype.name} x {spans[0].count}",
                     nccl=self.engine.nccl.call("exchange", function=function))
         work = Work(self.engine, lane, what, call=call.what)
-        work.crossing = self._nccl_operation(work, call, *spans)
+        work.crossing = self._nccl_operation(work, call, None, *spans)
         self._launch(lane, work.crossing, call, blocking=False)
         return work
 
@@ -286,7 +321,9 @@ class Caller:
 
     def _device(self, span):
         """Return who copies between the device of `span` and host memory."""
-        return gates_of(span.device, self.gates) if self.gates else span.device
+        if self.gates and not nccl_groups.program_has_one():  # other ranks see no difference
+            return gates_of(span.device, self.gates)
+        return span.device
 
     def plan(self, collective, span, op, name, root=0, bounds=None):
         """Return the Plan of one row of the collective's table. Raises UsageError."""
@@ -308,22 +345,23 @@ class Caller:
         what += _place(span)
         if self.size == 1:
             return Call(what)
+        staged = cache(partial(self._crossing_call, what, lane, collective,
+                               Span(0, span.count, span.dtype, None), op, algorithm, root, bounds))
         nccl, suits_nccl = self.engine.nccl, self.suits_nccl(lane, span, algorithm)
         if nccl and suits_nccl and (op is None or span.dtype.name in nccl.dtypes):
             arguments = {"op": op, "root": int(root), "bounds": bounds}
             given = {key: value for key, value in arguments.items() if value}
-            return Call(what, nccl=nccl.call(collective, **given))
+            return Call(what, nccl=nccl.call(collective, **given), staged=staged)
         if span.device is not None and span.count and self._maps(collective, algorithm):
-            return Call(what, mapped=[
+            return Call(what, staged=staged, mapped=[
                 (segment, self.plan(collective, Span(0, segment.count, span.dtype, None), op,
                                      "direct", root, segment.bounds))
                 for segment in self._segments(collective, span, root, bounds, whole=True)])
         if aware and name != "library":
-            return Call(what, aware=self.plan(collective, span, op, name, root, bounds))
+            return Call(what, aware=self.plan(collective, span, op, name, root, bounds),
+                        staged=staged)
         if span.device is not None:
-            if suits_nccl and op is not None and self.engine.on_host_staging:
-                self.engine.on_host_staging(span.owner.device)
-            return self._crossing_call(what, lane, collective, span, op, algorithm, root, bounds)
+            return staged()
         plan = self._through_slots(collective, span, op, name, root, bounds) if slots else None
         if plan is not None:
             return Call(what, plan)

@@ -61,7 +61,7 @@ class Engine:
         self.lanes = []
         self.owned = []  # MPI communicators to free at the end: the lanes', and those split off
         self.nccl = None  # a `comm.nccl.Nccl`, if that carries the tensors of GPUs
-        self.on_host_staging = None  # called with the device, for a reduction that NCCL could do
+        self.nccl_obstacle = ""  # why there is none, if the user has yet to be told
         self.witness = None  # a Watch, to explain a wait that reached its deadline
         self.neighbours = None  # the node's processes, where a library's collectives hide a death
         self.verdict = None  # why what the program waits for will never end, if the witness says so

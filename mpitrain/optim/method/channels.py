@@ -10,7 +10,7 @@ class Channels:
     """Opens channels on `comm` or on its subgroups. Closing `cleanup` releases them.
 
     Args:
-        on_device: Whether any parameter is on a GPU.
+        gpus: The devices of the parameters that are not on the CPU.
         mpi_only: Whether to keep GPU tensors off NCCL, where there is a choice.
 
     Attributes:
@@ -19,14 +19,14 @@ class Channels:
         before_release: Its callbacks run before the first channel is released.
     """
 
-    def __init__(self, comm: Comm, cleanup: ExitStack, *, on_device: bool, mpi_only: bool) -> None:
+    def __init__(self, comm: Comm, cleanup: ExitStack, *, gpus: set[Any], mpi_only: bool) -> None:
         self._comm = comm
         self._cleanup = cleanup
-        self._mpi_only = mpi_only
         self.before_release = ExitStack()
         self.single_queue: bool = comm.single_queue
-        has_nccl = on_device and comm.device_backend == "nccl"
-        self.over_nccl = has_nccl and (self.single_queue or not mpi_only)
+        has_nccl = (self.single_queue or not mpi_only) and comm.uses_nccl(gpus)
+        self.over_nccl = has_nccl and bool(gpus)
+        self._mpi_only = not has_nccl
 
     def open(self, name: str, comm: Comm | None = None, **options: Any) -> Any:
         """Return a new channel of `comm`, by default of all ranks. Collective."""

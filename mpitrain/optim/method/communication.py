@@ -81,7 +81,8 @@ class Communication:
         self._options = options
         self._traits = traits_of(options["synchronizer"])
         self._cleanup = cleanup
-        self.on_device = any(param.device.type != "cpu" for param in params)
+        gpus = {param.device for param in params if param.device.type != "cpu"}
+        self.on_device = bool(gpus)
         self.between_nodes = self._traits.between == "nodes"
         self.gradient_codecs = {} if self.between_nodes else codecs
         self.metered_comm = metered(comm, meter)
@@ -90,7 +91,7 @@ class Communication:
         algorithm = options["algorithm"]
         # An NCCL collective starts only when all ranks have called it.
         mpi_only = algorithm != "auto" or not self._traits.waits_for_all_ranks
-        self.channels = Channels(comm, cleanup, on_device=self.on_device, mpi_only=mpi_only)
+        self.channels = Channels(comm, cleanup, gpus=gpus, mpi_only=mpi_only)
         self.over_nccl = self.channels.over_nccl
         self.gradient_comm = _node_comm(comm) if self.between_nodes else comm
         self.channel: Channel = self.channels.open_unowned("buckets", self.gradient_comm)

@@ -47,7 +47,7 @@ from mpitrain.optim.method.state_format import StateFormat
 from mpitrain.optim.method.tools import MethodTools
 from mpitrain.optim.options import DEFERRED, Options
 from mpitrain.optim.step_checks import Faults, IdleOptimizerCheck
-from mpitrain.runtime import handled
+from mpitrain.runtime import granted_gpus, handled
 from mpitrain.synchronizers.inner.grad_scaler import LossScale
 from mpitrain.synchronizers.inner.optimizer_state import (
     UserOptions,
@@ -113,6 +113,7 @@ class Method(Checkpointable):
         state_format: StateFormat,
         meter: Meter | None = None,
     ) -> None:
+        granted_gpus.check()
         self.comm = comm
         self.weights = weights
         self.optimizer = optimizer

@@ -1,7 +1,7 @@
 """The tests that need a GPU. They run on several ranks, like those of tests/mpi.
 
-They have run only on the simulated driver, and are skipped without a GPU. With
-MPITRAIN_DEVICE_BACKEND=nccl the `by_nccl` cases run, which need a GPU per rank; else all others.
+They have run only on the simulated driver, and are skipped without a GPU. By default the
+`by_nccl` cases run, which need a GPU per rank; with MPITRAIN_DEVICE_BACKEND=mpi all others.
 """
 
 import ctypes
@@ -72,7 +72,7 @@ def gloo():
 
 def available(transport):
     """Return whether the variables of this run allow the transport."""
-    if os.environ.get("MPITRAIN_DEVICE_BACKEND") == "nccl":
+    if os.environ.get("MPITRAIN_DEVICE_BACKEND") != "mpi":
         return transport == "by_nccl"
     if SIMULATED and (transport == "by_pointers") != ("STAND_IN_OPEN" in os.environ):
         return False
@@ -99,6 +99,8 @@ def device(request, monkeypatch):
     if not torch.cuda.is_available():
         pytest.skip("no GPU: torch sees none")
     comm = request.getfixturevalue("comm")
+    if request.param == "by_nccl" and not (SIMULATED or comm.engine.nccl):
+        pytest.skip("NCCL is not in use here; set MPITRAIN_DEVICE_BACKEND=mpi")
     wanted, caller = WAYS[request.param], comm.caller
     if wanted and not (SIMULATED or getattr(comm.measured, wanted, False)):
         pytest.skip(f"not found to be right here: {request.param}; run `mpitrain tune`")

@@ -24,8 +24,10 @@ export PYTHONPATH=$PWD OMP_NUM_THREADS=1
 export MPITRAIN_TABLE=$PWD/.venv-gpu/table.json   # which ways the trials have found right
 .venv-gpu/bin/python -m mpitrain tune --output "$MPITRAIN_TABLE" --pairs 6 --sizes 4K,1M \
     --collectives all_reduce
-.venv-gpu/bin/python -m mpitrain launch -n "$ranks" --no-tag-output \
-    -m pytest -q --with-mpi tests/gpu/cuda "$@"
+for backend in "" mpi; do
+    MPITRAIN_DEVICE_BACKEND=$backend .venv-gpu/bin/python -m mpitrain launch -n "$ranks" \
+        --no-tag-output -m pytest -q --with-mpi tests/gpu/cuda "$@"
+done
 
 bench() {  # bench WHAT OPTIONS...: on the ranks' GPUs
     .venv-gpu/bin/python -m mpitrain bench "$1" -n "$ranks" --device gpu "${@:2}"

@@ -1,4 +1,4 @@
-"""What is particular to device_backend="nccl": routing, and one order of calls on all ranks.
+"""What is particular to NCCL: routing, and one order of calls on all ranks.
 
 The simulated NCCL aborts if the ranks' orders differ. The other files have `by_nccl` cases too.
 """
@@ -130,6 +130,29 @@ def test_a_mean_is_a_plain_sum_that_does_not_overflow(comm, device):
         comm.all_reduce(x, "mean")
     assert calls.call_args.args[1] == torch.distributed.ReduceOp.SUM
     assert (device.read(x) == 49152).all()
+
+
+@pytest.mark.nccl
+@pytest.mark.parametrize("op", ["max", "min"])
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.float16, torch.bfloat16])
+def test_max_and_min_keep_a_nan(comm, device, counters, op, dtype):
+    values = torch.randn(comm.size, 8 * comm.size + 1, generator=torch.Generator().manual_seed(0))
+    values[0, 0], values[1, 1], values[0, 2], values[1, 3] = torch.inf, -torch.inf, 1e-42, 0
+    values[0, 4::8], values[-1, 5::8] = torch.nan, -torch.nan
+    values, calls = values.to(dtype), counters.stand_in_nccl_calls()
+    expected = getattr(values, f"a{op}")(dim=0)  # torch's keep a NaN
+    results = [
+        (comm.all_reduce(device.on(values[comm.rank]), op), expected),
+        (comm.reduce(device.on(values[comm.rank]), 1, op), expected if comm.rank == 1 else None),
+        (
+            comm.reduce_scatter(device.on(values[comm.rank]), op),
+            expected.tensor_split(comm.size)[comm.rank],
+        ),
+    ]
+    for result, wanted in results:
+        wanted = values[comm.rank] if wanted is None else wanted
+        torch.testing.assert_close(device.read(result), wanted, rtol=0, atol=0, equal_nan=True)
+    assert counters.stand_in_nccl_calls() - calls == 3
 
 
 def test_a_mean_of_the_loss_may_precede_backward(comm, device):

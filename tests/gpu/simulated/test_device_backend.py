@@ -1,4 +1,4 @@
-"""device_backend="nccl" from `init` to the exit, on simulated GPUs. See backend_cases.py."""
+"""NCCL and its fallbacks from `init` to the exit, on simulated GPUs. See backend_cases.py."""
 
 import os
 import re
@@ -16,7 +16,12 @@ CASES = [
     "unusable_setups_are_refused_on_all_ranks",
     "reproducible_runs_use_mpi",
     "tuned_transports_are_off_beside_nccl",
-    "host_staging_is_noted",
+    "nccl_is_the_default",
+    "ranks_that_share_a_gpu_use_mpi",
+    "a_wrong_sum_at_the_start_falls_back_to_mpi",
+    "beside_an_earlier_nccl_group_mpi_is_used",
+    "cuda_aware_mpi_gives_way_to_an_nccl_group",
+    "a_later_nccl_group_takes_over",
     "all_phases_overlap_backward",
     "different_calls_never_reach_nccl",
     "a_codecs_error_is_not_blamed_on_nccl",
@@ -54,12 +59,21 @@ def test_a_rank_lost_inside_nccl_is_named_and_the_gpu_is_released(cases):
     assert re.search("in NCCL: .*rank 1 .*its process is stopped", result.stderr), result.stderr
 
 
-def test_methods_for_several_nodes_match_the_cpu(tmp_path):
+def test_cases_on_three_ranks_of_two_nodes(tmp_path):
     program = PROGRAM, tmp_path, "methods_for_several_nodes_match_the_cpu"
-    program += ("all_phases_overlap_backward",)
+    program += "all_phases_overlap_backward", "tensors_on_other_gpus_use_mpi"
+    program += ("an_error_at_the_start_falls_back_to_mpi",)  # the job must end well after it
     result = launch(3, "-m", "stand_in.kernels", *program, MPIR_CVAR_NUM_CLIQUES="2")
     assert result.returncode == 0, result.stderr
-    assert len(list(tmp_path.glob("*.passed"))) == 2 * 3
+    assert len(list(tmp_path.glob("*.passed"))) == 4 * 3
+
+
+def test_a_hang_at_the_start_ends_the_job_with_the_remedy(tmp_path):
+    result = launch(
+        2, "-m", "stand_in.kernels", PROGRAM, tmp_path, "a_hang_at_the_start_ends_the_job"
+    )
+    assert result.returncode == 1, result.stderr
+    assert re.search("first exchange has not completed after 3 s.*_BACKEND=mpi", result.stderr)
 
 
 def weights(run):
@@ -75,7 +89,7 @@ def test_the_example_job_stops_resumes_and_matches_the_cpu(tmp_path):
     job = [TRAIN_TEXT, "--data", tmp_path / "text", "--steps", "8", "--context", "16"]
     job += ["--layers", "1", "--width", "16", "--heads", "2", "--out"]
     on_gpus = "-m", "stand_in.kernels", *job, tmp_path / "gpu"
-    nccl = {"MPITRAIN_DEVICE_BACKEND": "nccl", "STAND_IN_EXCLUSIVE": "1"}
+    nccl = {"STAND_IN_EXCLUSIVE": "1"}
 
     stopped = launch(2, *on_gpus, "--time-limit", "0.001", **nccl)
     assert "is saved, and the same" in stopped.stdout, stopped.stdout + stopped.stderr

@@ -1,4 +1,4 @@
-"""`mpitrain doctor --mpi` on the simulated driver, whose MPI crashes on device pointers."""
+"""The trial of the transports on the simulated driver, in `doctor --mpi` and in a preflight."""
 
 import json
 import os
@@ -12,7 +12,7 @@ STARTUP = Path(__file__).parents[2] / "support" / "startup" / "sitecustomize.py"
 SITECUSTOMIZE = """
 import sys
 
-if {"mpitrain.start", "mpitrain.cli.doctor.transport_trial"} <= set(sys.orig_argv):
+if {"mpitrain.start", "mpitrain.cli.transports.trial"} <= set(sys.orig_argv):
     if sys.orig_argv[-1] != "launch":
         from stand_in import kernels
 
@@ -20,15 +20,48 @@ if {"mpitrain.start", "mpitrain.cli.doctor.transport_trial"} <= set(sys.orig_arg
 """
 
 
+JOB = """
+import torch
+import mpitrain as mt
+
+comm = mt.init()
+total = comm.all_reduce(torch.ones(1, device=comm.device)).item()
+print(comm.device_backend, comm.caller.aware, total)
+"""
+MPITRAIN = [sys.executable, "-m", "mpitrain"]
+
+
+def with_kernels(folder, **variables):
+    (folder / "sitecustomize.py").write_text(STARTUP.read_text() + SITECUSTOMIZE)
+    return os.environ | {"PYTHONPATH": f"{folder}:{os.environ['PYTHONPATH']}", **variables}
+
+
+def test_a_job_on_two_nodes_takes_the_transport_that_its_preflight_has_verified(tmp_path):
+    """The simulated times mean nothing, so this choice is made to prefer the last that passes."""
+    env = with_kernels(tmp_path, STAND_IN_OPEN="1", MPIR_CVAR_NOLOCAL="1")
+    env |= {"MPITRAIN_DEVICE_BACKEND": "mpi", "PYTORCH_ALLOC_CONF": "max_split_size_mb:64"}
+    env.pop("MPITRAIN_TABLE", None)
+    (tmp_path / "job.py").write_text(JOB)
+    script = "import sys; from mpitrain import cli; from mpitrain.cli.transports import selection; "
+    script += "selection.fastest = lambda passed: passed[-1]; sys.exit(cli.main(sys.argv[1:]))"
+    preflight = [sys.executable, "-c", script, "preflight", "--transports", tmp_path, "-n", "2"]
+    job = [*MPITRAIN, "launch", "-n", "2", "--run-dir", tmp_path, "-m", "stand_in.kernels"]
+
+    tried, ran = (
+        subprocess.run(command, env=env, capture_output=True, text=True, timeout=300)
+        for command in (preflight, [*job, tmp_path / "job.py"])
+    )
+
+    assert tried.stdout.count(": exact; ") == 3, tried.stdout + tried.stderr
+    assert "cuda ipc: not tried: the job has several nodes" in tried.stdout
+    assert (ran.stdout.count("mpi True 2.0"), ran.stderr) == (2, "")
+
+
 def test_the_doctor_times_the_transports_that_work_and_names_the_one_that_crashes(tmp_path):
-    (tmp_path / "sitecustomize.py").write_text(STARTUP.read_text() + SITECUSTOMIZE)
-    env = os.environ | {
-        "PYTHONPATH": f"{tmp_path}:{os.environ['PYTHONPATH']}",
-        "MPITRAIN_DEVICE_BACKEND": "nccl",  # must not affect the MPI trials
-        "STAND_IN_EXCLUSIVE": "1",
-    }
+    """This MPI crashes on device pointers. The variable must not affect the trials over MPI."""
+    env = with_kernels(tmp_path, MPITRAIN_DEVICE_BACKEND="nccl", STAND_IN_EXCLUSIVE="1")
     env.pop("STAND_IN_OPEN", None)
-    launch = [sys.executable, "-m", "mpitrain", "launch", "-n", "2", "--no-tag-output"]
+    launch = [*MPITRAIN, "launch", "-n", "2", "--no-tag-output"]
     doctor = ["-m", "mpitrain", "doctor", "--mpi", "--json", "--directory", tmp_path / "runs"]
 
     done = subprocess.run([*launch, *doctor], env=env, capture_output=True, text=True, timeout=300)
@@ -42,5 +75,5 @@ def test_the_doctor_times_the_transports_that_work_and_names_the_one_that_crashe
         assert result["status"] == "passed", result["cause"]
         assert (result["ranks"], result["gpus"], result["hosts"]) == (2, 2, [socket.gethostname()])
         assert 0 < result["quartiles"][0] <= result["quartiles"][2]
-    assert report["findings"][-1]["remedy"].startswith("export MPITRAIN_DEVICE_BACKEND=")
+    assert report["findings"][-1]["found"].startswith("use ")
     assert not list((tmp_path / "runs").iterdir())

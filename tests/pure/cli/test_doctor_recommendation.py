@@ -5,28 +5,30 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from mpitrain.cli.doctor import nested_launch, transport_trial, transports
+from mpitrain.cli.doctor import nested_launch, transports
 from mpitrain.cli.doctor.facts import Facts
-from mpitrain.cli.doctor.transports import TrialResult
+from mpitrain.cli.transports import trial
+from mpitrain.cli.transports.selection import TrialResult
 from mpitrain.cli.tuning import main as tune
 from mpitrain.runtime import launch
 
 
-def timed(name, ms, ranks=2, hosts="a"):
-    return TrialResult(
-        name, "passed", "", [ms * x for x in (9e-4, 1e-3, 11e-4)], ranks, ranks, [*hosts]
-    )
+def timed(name, ms, ranks=2, hosts="a", links=("intra",)):
+    quartiles = [ms * x for x in (9e-4, 1e-3, 11e-4)]
+    return TrialResult(name, "passed", "", quartiles, ranks, ranks, [*hosts], links)
 
 
 def job(hosts, gpus):
     return [Facts(rank, host=host, gpus=(gpus[rank],)) for rank, host in enumerate(hosts)]
 
 
-@pytest.mark.parametrize("ms, backend", [(30, "nccl"), (9, "nccl"), (5, "mpi")])
-def test_nccl_is_recommended_unless_another_transport_is_clearly_faster(ms, backend):
+@pytest.mark.parametrize(
+    "ms, remedy", [(30, ""), (9, ""), (5, "export MPITRAIN_DEVICE_BACKEND=mpi")]
+)
+def test_nccl_is_recommended_unless_another_transport_is_clearly_faster(ms, remedy):
     _, staging, advice = transports.examine([timed("nccl", 10), timed("host staging", ms)])
     assert f"{ms / 10:.2f} x NCCL's time" in staging.found
-    assert advice.remedy == f"export MPITRAIN_DEVICE_BACKEND={backend}"
+    assert advice.remedy == remedy
 
 
 @pytest.mark.parametrize(
@@ -35,8 +37,10 @@ def test_nccl_is_recommended_unless_another_transport_is_clearly_faster(ms, back
         (timed("stream waits", 1), (True, False, [])),
         (timed("cuda ipc", 1), (False, True, [])),
         (timed("cuda-aware mpi", 1), (False, False, ["intra"])),
-        (timed("cuda-aware mpi", 1, 2, "ab"), (False, False, ["inter"])),
-        (timed("cuda-aware mpi", 1, 4, "ab"), (False, False, ["intra", "inter"])),
+        (
+            timed("cuda-aware mpi", 1, 4, "ab", ["intra", "inter"]),
+            (False, False, ["intra", "inter"]),
+        ),
     ],
 )
 def test_the_recommended_tune_command_enables_only_what_was_tested(best, enabled):
@@ -55,10 +59,17 @@ def test_only_a_failure_of_host_staging_fails_the_doctor():
 
 def test_an_unavailable_transport_has_a_reason(monkeypatch):
     monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: False)
-    assert "same GPU" in transports.why_unavailable("nccl", job("aa", "00"))
-    assert "without NCCL" in transports.why_unavailable("nccl", job("aa", "01"))
-    assert "several nodes" in transports.why_unavailable("cuda ipc", job("ab", "01"))
-    assert not transports.why_unavailable("host staging", job("aa", "00"))
+    assert "same GPU" in transports.why_no_nccl(job("aa", "00"))
+    assert "without NCCL" in transports.why_no_nccl(job("aa", "01"))
+    comm = SimpleNamespace(
+        all_gather_object=lambda own: [own],
+        device=torch.device("cuda"),
+        node_count=2,
+        engine=SimpleNamespace(runner=None),
+    )
+    assert "several nodes" in trial.why_unavailable("cuda ipc", comm)
+    assert "native executor" in trial.why_unavailable("stream waits", comm)
+    assert not trial.why_unavailable("cuda-aware mpi", comm)
 
 
 def test_the_trials_span_the_job_or_else_the_first_node(monkeypatch):
@@ -80,4 +91,4 @@ def test_a_wrong_result_names_the_collective(name):
     right["all_gather"] = lambda x: x[None]
     collectives = right | {name: lambda x: right[name](x).roll(1)}
     comm = SimpleNamespace(rank=0, size=1, device="cpu", **collectives)
-    assert transport_trial.check_collectives(comm) == f"{name} on rank 0"
+    assert trial.check_collectives(comm) == f"{name} on rank 0"

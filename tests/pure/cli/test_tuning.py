@@ -7,7 +7,7 @@ import pytest
 
 from mpitrain import config
 from mpitrain.cli.tuning import machine, openmpi, search
-from mpitrain.cli.tuning.main import document, main
+from mpitrain.cli.tuning.main import main
 from mpitrain.collectives import TABLE
 from mpitrain.collectives.choose import choose
 from mpitrain.collectives.machine import Link, Machine
@@ -20,7 +20,7 @@ MACHINE = Machine(Link(1e-6, 1e-10), Link(20e-6, 1e-9), 1e-11, 2)
 
 
 def written(best):
-    return document(ABOUT, MACHINE, best)
+    return table.document(ABOUT, MACHINE, best)
 
 
 def test_fit_finds_alpha_and_beta_again():

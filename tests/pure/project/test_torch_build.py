@@ -15,6 +15,8 @@ from patience import PATIENCE
 
 ROOT = Path(__file__).resolve().parents[3]
 
+LAPTOP = "GPU=", "SCHEDULER="
+
 
 @pytest.fixture
 def index():
@@ -67,23 +69,29 @@ def asked(folder, *variables, **environ):
 
 
 def test_without_a_gpu_it_is_the_build_for_cpus(tmp_path, index):
-    assert asked(tmp_path, f"TORCH_CPU={index}", "GPU=") == ["--index-url", index]
+    assert asked(tmp_path, f"TORCH_CPU={index}", *LAPTOP) == ["--index-url", index]
 
 
 def test_with_a_gpu_it_is_the_default_one(tmp_path, index):
-    assert asked(tmp_path, f"TORCH_CPU={index}", "GPU=/dev/nvidiactl") == []
+    assert asked(tmp_path, f"TORCH_CPU={index}", "GPU=/dev/nvidiactl", "SCHEDULER=") == []
+
+
+def test_on_a_login_node_it_is_the_default_one(tmp_path, index):
+    (tmp_path / "bsub").touch(0o755)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    assert asked(tmp_path, f"TORCH_CPU={index}", "GPU=", PATH=path) == []
 
 
 def test_an_index_that_does_not_have_it_is_left_for_the_default_one(tmp_path, index):
-    assert asked(tmp_path, f"TORCH_CPU={index}/other", "GPU=") == []
+    assert asked(tmp_path, f"TORCH_CPU={index}/other", *LAPTOP) == []
 
 
 def test_an_index_that_is_silent_is_given_up(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         index = f"http://127.0.0.1:{silent.getsockname()[1]}/cpu"
-        assert asked(tmp_path, f"TORCH_CPU={index}", "GPU=", "PATIENCE=0.2") == []
+        assert asked(tmp_path, f"TORCH_CPU={index}", *LAPTOP, "PATIENCE=0.2") == []
 
 
 @pytest.mark.parametrize("args", ["", "--index-url http://127.0.0.1:9/own"])
 def test_what_the_user_says_wins(tmp_path, index, args):
-    assert asked(tmp_path, f"TORCH_CPU={index}", "GPU=", TORCH_ARGS=args) == args.split()
+    assert asked(tmp_path, f"TORCH_CPU={index}", *LAPTOP, TORCH_ARGS=args) == args.split()

@@ -15,10 +15,11 @@ from mpitrain.runtime import launch
 
 
 def doctor():
-    from mpitrain.cli.doctor import facts, main, transport_trial, transports
+    from mpitrain.cli.doctor import facts, main, transports
+    from mpitrain.cli.transports import trial as transport_trial
 
     facts.torch_facts = lambda: {"gpus": (str(launch.identity().rank),)}
-    transports.why_unavailable = lambda name, ranks: ""
+    transports.why_no_nccl = lambda ranks: ""
     transport_trial.__name__ = Path(__file__).stem
     os.environ["PYTHONPATH"] = f"{Path(__file__).parent}:{os.environ.get('PYTHONPATH', '')}"
     return main.main(["--mpi", *sys.argv[1:]])
@@ -39,7 +40,7 @@ def trial(name):
         print(f"{name}: wrong: broadcast on rank 1", flush=True)
         sys.exit(1)
     cores = world.allreduce([*os.sched_getaffinity(0)])
-    result = {"quartiles": [1, 2, 3], "ranks": world.size, "hosts": hosts}
+    result = {"status": "passed", "quartiles": [1, 2, 3], "ranks": world.size, "hosts": hosts}
     if world.rank == 0:
         Path(launch.launched()).with_name("cores").write_text(str(len(set(cores))))
         print(f"{name}: right {json.dumps(result)}", flush=True)

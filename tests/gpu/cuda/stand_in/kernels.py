@@ -70,7 +70,7 @@ class Kernels(TorchDispatchMode):
     @classmethod
     def _should_skip_dynamo(cls):
         """Hiding from torch.compile imports it, which the doctor's many trials do not need."""
-        return "mpitrain.cli.doctor.transport_trial" not in sys.orig_argv
+        return "mpitrain.cli.transports.trial" not in sys.orig_argv
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         kwargs = kwargs or {}
