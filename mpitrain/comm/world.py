@@ -24,7 +24,7 @@ from mpitrain.runtime import (
     steps,
 )
 from mpitrain.runtime.preemption import signals
-from mpitrain.utils import rdma
+from mpitrain.utils import cpu_share, rdma
 from mpitrain.utils.refusals import refuse
 
 _world = None  # the Communicator of this process, once initialised
@@ -451,8 +451,7 @@ def _check_transport(world):
 def _ranks_per_core(comm, nodes):
     """Return how many ranks of this node share a core, counting the cores that they may use."""
     local = comm.Split(nodes[comm.Get_rank()])
-    masks = local.allgather(os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity")
-                            else range(os.cpu_count() or 1))
+    masks = local.allgather(cpu_share.find() or range(os.cpu_count() or 1))
     local.Free()
     return len(masks) / max(1, len(set().union(*masks)))
 

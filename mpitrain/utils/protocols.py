@@ -17,7 +17,7 @@ class Work(Protocol):
 def wait_for_transfer(work: Work, timeout: float | None = None, block: bool = False) -> None:
     """Wait for `work`, and block the host too if it is the host that moves a device's data.
 
-    A host that runs ahead of such transfers pins more and more memory. With NCCL it need not wait.
+    That bounds how far the host runs ahead of such transfers. With NCCL it need not wait.
     """
     transfer = getattr(work, "crossing", None)
     work.wait(timeout, block=block or transfer is None or transfer.host_driven)
