@@ -102,10 +102,12 @@ def _start_nccl(comm: Communicator, is_default: bool) -> str:
     from mpitrain.comm.nccl import Nccl
 
     # A program may yet open a group of its own. Ours would then only hold GPU memory.
-    result = nccl_check.run(comm, keep_group=not is_default)
-    if not result.problem:
-        comm.engine.nccl = Nccl(comm, result.store, result.group, is_default=is_default)
-    return result.problem
+    problem, store, group = nccl_check.run(comm, keep_group=not is_default)
+    if not problem:
+        comm.engine.nccl = Nccl(
+            comm.engine, comm.rank, comm.device, store=store, group=group, is_default=is_default
+        )
+    return problem
 
 
 def uses_nccl(comm: Communicator, devices: Iterable[Any]) -> bool:

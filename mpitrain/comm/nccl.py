@@ -25,7 +25,7 @@ from mpitrain.runtime import exit_hooks
 from mpitrain.utils import cpu_share, gpu_threads, nccl_groups, run_clock, torch_compat
 
 if TYPE_CHECKING:
-    from mpitrain.comm.communicator import Communicator
+    from mpitrain.executors.engine.engine import Engine
 
 PERIOD = 0.2  # seconds between two checks of the monitor thread
 ABORT_SECONDS = 30.0  # then the process exits: a communicator cannot be aborted while it is created
@@ -50,14 +50,24 @@ class Nccl:
 
     dtypes = DTYPES
 
-    def __init__(self, comm: Communicator, store: Any, group: Any, is_default: bool) -> None:
-        self._engine, self._rank, self._device = comm.engine, comm.rank, comm.device
+    def __init__(
+        self,
+        engine: Engine,
+        rank: int,
+        device: torch.device,
+        *,
+        store: Any,
+        group: Any,
+        is_default: bool,
+    ) -> None:
+        self._engine: Any = engine
+        self._rank, self._device = rank, device
         self.is_default = is_default
         self.order = LaunchOrder()
         self._store = store
         self._groups: dict[tuple[int, ...], NcclCollectives] = {}
         if group is not None:
-            self._groups[comm.job_ranks] = NcclCollectives(group)
+            self._groups[tuple(range(group.size()))] = NcclCollectives(group)
         self._in_flight: deque[tuple[float, NcclOperation]] = deque()  # with the time of launch
         self._closed = threading.Event()
         self._aborting = threading.Lock()

@@ -32,13 +32,13 @@ ABORT_SECONDS = 2.0  # that the ranks wait for their threads after an error
 MAX_MESSAGE = 300  # characters of NCCL's error
 
 
-class Result(NamedTuple):
+class CheckResult(NamedTuple):
     problem: str  # the same on all ranks; '' if NCCL is right
     store: Any = None
     group: Any = None
 
 
-def run(comm: Communicator, keep_group: bool) -> Result:
+def run(comm: Communicator, keep_group: bool) -> CheckResult:
     """Try NCCL. Collective. A hang ends the process.
 
     keep_group: Whether to return the process group that has passed, or to destroy it.
@@ -52,11 +52,11 @@ def run(comm: Communicator, keep_group: bool) -> Result:
         problem = _first_problem(comm, exchange.problem)  # before aborts cause further errors
         exchange.cancelled.set()
         exchange.ended.wait(ABORT_SECONDS)
-        return Result(problem)
+        return CheckResult(problem)
     exchange.keeps_group = keep_group
     exchange.passed.set()
     _wait(comm, exchange, until_end=True)
-    return Result("", exchange.store, exchange.group)
+    return CheckResult("", exchange.store, exchange.group)
 
 
 class _Exchange:

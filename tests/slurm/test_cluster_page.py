@@ -11,7 +11,7 @@ PAGE = (ROOT / "docs" / "cluster.md").read_text()
 SMALLER = {
     "ACCOUNT": "root",
     "PARTITION": "train",
-    "module load": "true",
+    "module load": "export MPITRAIN_ALLOW_CPU=1; true",
     "per-node=4": "per-node=1",
     "cpus-per-task=8": "cpus-per-task=1",
     "ranks_per_node = 4": "ranks_per_node = 1\ncpus_per_rank = 1",
@@ -41,9 +41,10 @@ def sbatch(slurm, folder, *options):
     return job
 
 
-def submit(slurm, folder, name):
+def submit(slurm, folder, name, allows_cpu=True):
     """Run the page's command for NAME.toml, and return the job's number."""
-    copy_from_page(f"# {name}.toml", folder / f"{name}.toml")
+    copy_from_page(f"# {name}.toml", path := folder / f"{name}.toml")
+    path.write_text(path.read_text().replace("ALLOW_CPU=1", f"ALLOW_CPU={allows_cpu:d}"))
     command = re.search(rf"^mpitrain submit {name}.toml .*", PAGE, re.MULTILINE)[0]
     said = slurm.run(sys.executable, "-m", *command.split(), cwd=folder)
     return int(re.search(r"submitted (\d+):", said)[1])
@@ -74,6 +75,17 @@ def test_the_sbatch_script_continues_after_the_warning_and_ends_on_scancel(slurm
     assert job.outcome()[0] == "stop" and job.show("ExitCode") == "76:0"
 
 
+@pytest.mark.waits
+def test_a_job_whose_torch_sees_none_of_its_gpus_ends_before_training(slurm, folder):
+    job = Job(slurm, submit(slurm, folder, "job", allows_cpu=False), folder, "mine", "mine")
+
+    job.wait("FAILED")
+
+    verdict, cause = job.outcome()
+    assert verdict == "failed" and "granted GPUs (SLURM_GPUS_ON_NODE=1)" in cause, job.text()
+    assert job.restarts() == 0 and "starting at step" not in job.text()
+
+
 @pytest.mark.rare
 def test_slurm_warns_the_sbatch_script_before_its_time_limit(slurm, folder):
     job = sbatch(slurm, folder, "--time=5")
@@ -102,7 +114,7 @@ def test_the_submitted_job_has_gpus_and_continues_after_the_warning(slurm, folde
 
 @pytest.mark.rare
 def test_the_doctor_reports_tcp_and_the_gpus_that_slurm_only_pretends(slurm, folder):
-    job = Job(slurm, submit(slurm, folder, "doctor"), folder, "doctor")
+    job = Job(slurm, submit(slurm, folder, "doctor", allows_cpu=False), folder, "doctor")
 
     job.wait("FAILED")
 

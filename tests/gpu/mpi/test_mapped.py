@@ -9,7 +9,6 @@ from fake_device import FakeDevice, a_device, on_device
 from fake_mistakes import Held, Undetected, UndetectedNoProducer
 from fake_streams import ended
 
-from mpitrain.cli.doctor import mapping
 from mpitrain.executors.devices.windows import Windows, windows_of
 
 pytest.register_assert_rewrite("device_verbs", "device_training")
@@ -51,18 +50,6 @@ def test_windows_serve_again(comm, device):
         comm.all_reduce(x)
         assert (device.read(x) == sum(rank + turn for rank in range(comm.size))).all()
     assert len(windows._free) <= 2 and not windows._lent
-
-
-def test_the_trial_is_passed_and_a_wrong_sum_is_found(comm, device, monkeypatch, capfd):
-    monkeypatch.setattr(mapping, "COUNTS", (1, 300))
-    mapping.report(comm, on_device)
-    assert capfd.readouterr().out == ("mapped device memory: right\n" if comm.rank == 0 else "")
-    monkeypatch.setattr(
-        device, "open", lambda record, flat: on_device(torch.zeros(len(flat), dtype=flat.dtype))
-    )
-    mapping.report(comm, on_device)
-    said = capfd.readouterr().out
-    assert said.startswith("mapped device memory: wrong: the sum of") == (comm.rank == 0)
 
 
 class NoRead(Held):

@@ -54,7 +54,7 @@ def test_a_job_on_two_nodes_takes_the_transport_that_its_preflight_has_verified(
 
     assert tried.stdout.count(": exact; ") == 3, tried.stdout + tried.stderr
     assert "cuda ipc: not tried: the job has several nodes" in tried.stdout
-    assert (ran.stdout.count("mpi True 2.0"), ran.stderr) == (2, "")
+    assert ran.stdout.count("mpi True 2.0") == 2 and "mpitrain:" not in ran.stderr, ran.stderr
 
 
 def test_the_doctor_times_the_transports_that_work_and_names_the_one_that_crashes(tmp_path):

@@ -16,7 +16,7 @@ from by_hand import ByHand, cross
 from gates import Plan, make_engine, opened
 from patience import PATIENCE, until
 
-from mpitrain.cli.doctor import gates as doctor
+from mpitrain.cli.transports.trial import check_stream_waits
 from mpitrain.errors import Timeout
 from mpitrain.executors.devices.gates import Gates
 from mpitrain.executors.runners import native
@@ -210,7 +210,7 @@ def test_the_trial_finds_a_torch_that_waits_for_a_stream_with_pythons_lock(monke
         rank=0, size=2, device="cpu", barrier=lambda: None, all_reduce=all_reduce
     )
     if holds is None:
-        assert doctor.trial(comm) == ""
+        assert check_stream_waits(comm) == ""
         return
     with pytest.raises(Full):
-        doctor.trial(comm)
+        check_stream_waits(comm)

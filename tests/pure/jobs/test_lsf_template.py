@@ -12,6 +12,7 @@ SCRIPT = Path(__file__).parents[3] / "jobs" / "rendered" / "train-generic-lsf.ls
 JOB = {"LSB_JOBID": "7", "LSB_JOBNAME": "train_text", "LSB_DJOB_NUMPROC": "8"}
 # Stands for `python -m mpitrain`: waits to be asked, and leaves the outcome that it was asked for.
 LAUNCHER = """#!/bin/bash
+[[ $3 != preflight ]] || exit 0
 trap "" USR1 USR2   # the ranks only take note of them
 run=runs/train_text-7
 echo 0 >> $run/starts
