@@ -43,12 +43,12 @@ def selects(suite, case):
 
 def find_unselected(cases, suites=CI_SUITES):
     """Return the names of the cases that no suite runs. A GPU test needs only one transport."""
-    is_run = defaultdict(bool)
+    is_run, is_needed = defaultdict(bool), defaultdict(bool)
     for case in cases:
-        if "rare" not in case.markers:
-            name = TRANSPORT.sub("TRANSPORT", case.name)
-            is_run[name] |= any(selects(suite, case) for suite in suites)
-    return [name for name in is_run if not is_run[name]]
+        name = TRANSPORT.sub("TRANSPORT", case.name)
+        is_run[name] |= any(selects(suite, case) for suite in suites)
+        is_needed[name] |= "rare" not in case.markers
+    return [name for name in is_run if is_needed[name] and not is_run[name]]
 
 
 class Collector:
