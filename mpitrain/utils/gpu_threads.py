@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -87,6 +87,20 @@ def on_current_stream(task: Callable[[], None]) -> Callable[[], None]:
             task()
 
     return run
+
+
+@contextlib.contextmanager
+def transferring() -> Iterator[None]:
+    """Mark this thread's operations as a collective's own, which must not wait for a collective."""
+    before, _thread.is_transferring = is_transferring(), True
+    try:
+        yield
+    finally:
+        _thread.is_transferring = before
+
+
+def is_transferring() -> bool:
+    return getattr(_thread, "is_transferring", False)
 
 
 def _set_device(device: torch.device) -> None:

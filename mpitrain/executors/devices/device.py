@@ -199,6 +199,7 @@ class TorchDevice(Device):
         return self._copy(self._outward, flat, copies, after,
                           lambda device, there: flat[device].copy_(host[there], non_blocking=True))
 
+    @gpu_threads.transferring()
     def _copy(self, stream, flat, copies, after, copy):
         stream = self._module.current_stream(self._where) if after is None else stream
         with self._on(stream):
@@ -228,6 +229,7 @@ class TorchDevice(Device):
     def address(self, flat):
         return flat.data_ptr()
 
+    @gpu_threads.transferring()
     def compute(self, function, tensors, after):
         with self._on(self._folding):
             if after is not None:

@@ -15,6 +15,7 @@ import torch
 from torch.nn import Parameter
 from torch.overrides import TorchFunctionMode
 
+from mpitrain.utils import gpu_threads
 from mpitrain.utils.flatten import extent_of
 from mpitrain.utils.torch_compat import (
     TorchDispatchMode,
@@ -59,7 +60,7 @@ class Touched:
 
     def by_memory(self, values):
         """Return the (parameter, waiter) under way whose memory is that of some of `values`."""
-        if not any(waiter.under_way for waiter in self._waiters):
+        if gpu_threads.is_transferring() or not any(waiter.under_way for waiter in self._waiters):
             return []
         places = [_memory(leaf) for leaf in tree_leaves(values)
                   if type(leaf) in (torch.Tensor, Parameter) and _readable(leaf)]
