@@ -11,7 +11,8 @@ bytes, null for all longer ones; `name` is a row of the collective's table, or l
 left out: `aware`, the kinds of link on which MPI takes pointers to device memory, `mapped`, whether
 the ranks of a node can map each other's, and `gates`, whether a device's streams can wait for the
 host. `aware_with` is the MPI library and the variables with which these were verified; see
-`comm.tuned_transports`. Seconds, seconds a byte. Nothing here reads a file: the caller parses it.
+`comm.tuned_transports`. `nccl_failure`, which only a preflight writes, says why NCCL is not to be
+used. Seconds, seconds a byte. Nothing here reads a file: the caller parses it.
 """
 
 from dataclasses import dataclass
@@ -33,6 +34,7 @@ class Measured:
     mapped: bool = False
     gates: bool = False
     aware_with: tuple = ()  # sorted (name, text)
+    nccl_failure: str = ""
 
     def takes_pointers(self, nodes):
         """Say whether MPI takes pointers to device memory on all links between ranks on `nodes`."""
@@ -54,7 +56,10 @@ def measured(document, table):
     table: {collective: names}, as `collectives.TABLE` is.
     """
     parts = {"measured": dict, "machine": dict, "best": dict}
-    _check_keys("table", document, parts, may=("aware", "aware_with", "mapped", "gates"))
+    _check_keys("table", document, parts,
+                may=("aware", "aware_with", "mapped", "gates", "nccl_failure"))
+    if not isinstance(failure := document.get("nccl_failure", ""), str):
+        raise ValueError(f"nccl_failure={failure!r}: a string is expected")
     aware = document.get("aware", [])
     if not isinstance(aware, list) or not all(kind in LINKS for kind in aware):
         raise ValueError(f"aware={aware!r}: a list of {', '.join(LINKS)} is expected")
@@ -82,7 +87,7 @@ def measured(document, table):
                  for place, entry in enumerate(entries)]
     return Measured(tuple(about[name] for name in PROVENANCE), _machine(document["machine"]),
                     tuple(sorted(rows)), tuple(aware), document.get("mapped", False),
-                    document.get("gates", False), tuple(sorted(setup.items())))
+                    document.get("gates", False), tuple(sorted(setup.items())), failure)
 
 
 def _row(collective, place, entry, names):

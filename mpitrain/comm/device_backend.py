@@ -1,7 +1,8 @@
 """Chooses between NCCL and MPI for GPU tensors. Only NCCL imports torch.
 
-`init` takes NCCL unless a rank has asked for MPI, has an obstacle, or fails `nccl_check`.
-Each later collective may still go through MPI: see `executors.devices.launch_order`.
+`init` takes NCCL unless a rank has asked for MPI, has an obstacle, or NCCL fails the job's
+preflight or `nccl_check`. Each later collective may still go through MPI: see
+`executors.devices.launch_order`.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Iterable
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mpitrain.comm import table
 from mpitrain.errors import UsageError
 from mpitrain.runtime import mpi_lifecycle
 from mpitrain.utils import nccl_groups
@@ -39,6 +41,11 @@ def start(comm: Communicator, backend: str) -> None:
     if backend == "mpi" or comm.reproducible or (comm.size == 1 and not backend):
         return
     obstacle = find_obstacle(ranks)
+    if not (obstacle or backend) and comm.measured and comm.measured.nccl_failure:
+        obstacle = (  # its trial is longer than the check below, and survives a crash
+            f"NCCL has failed the preflight ({comm.measured.nccl_failure}); to try it again, "
+            f"remove {table.OF_PREFLIGHT} from the run directory"
+        )
     if obstacle and not backend:
         comm.engine.nccl_obstacle = obstacle  # it matters only if the program trains on GPUs
         return

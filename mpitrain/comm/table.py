@@ -118,7 +118,7 @@ def _with_job_transports(table, environment):
         return table
     job = read(path)
     return replace(table or job, aware=job.aware, mapped=job.mapped, gates=job.gates,
-                   aware_with=job.aware_with)
+                   aware_with=job.aware_with, nccl_failure=job.nccl_failure)
 
 
 def mpi_setup():

@@ -25,7 +25,7 @@ MOST_BESIDE = 1000  # launches in one allocation that are given no run directory
 
 def main(argv):
     """Run `mpitrain launch` with these arguments; return its exit code. Raises UsageError."""
-    options = _options(argv)
+    options = parse_options(argv)
     config.gpu_order()  # raises here, and not in every rank
     allocation = launch.allocation()
     placement = Placement(options, allocation)
@@ -59,7 +59,7 @@ def _check_shared_memory(ranks):
     return warning
 
 
-def _options(argv):
+def parse_options(argv):
     parser = Parser(prog="mpitrain launch", allow_abbrev=False, description="Start a program on "
                     "several ranks: mpitrain launch -n 4 train.py --lr 0.1",
                     usage="mpitrain launch -n RANKS [options] [-m module | script.py | -- any] "

@@ -2,6 +2,7 @@
 
 from mpitrain import config
 from mpitrain.cli.common.args import Parser
+from mpitrain.cli.launcher.main import parse_options
 from mpitrain.cli.launcher.ranks import with_ranks
 from mpitrain.cli.preflight import transport
 from mpitrain.cli.preflight.judge import best, judge
@@ -20,6 +21,7 @@ def main(argv):
     chosen, options = make_parser().parse_known_args(argv)
     if not (ranks := chosen.ranks or "2").isdecimal():
         raise UsageError(f"-n {ranks}: give a number of ranks")
+    parse_options(options)  # or a wrong one would look like a crash of each transport
     exclude = ["--exclude", chosen.exclude] if chosen.exclude else []
     transport.choose(chosen.transports, int(ranks), [*options, *exclude])
     return 0

@@ -23,23 +23,23 @@ def choose(run_dir: str, ranks: int, launch_options: list[str]) -> None:
         return
     path.parent.mkdir(parents=True, exist_ok=True)
     launcher = TrialLauncher(ranks, launch_options, directory=run_dir)
+    fields: dict[str, object] = {}
     if not backend:
         nccl = selection.try_one(launcher, selection.NCCL, SECONDS)
         _show(f"nccl: {nccl.describe()}")
         if nccl.status != "failed":
             return
+        fields["nccl_failure"] = nccl.cause
+    transport = selection.HOST_STAGING
     if passed := selection.try_over_mpi(launcher, _show, SECONDS):
         best = selection.fastest(passed)
-        table.write(path, _document(best))
-        _show(f"GPU tensors will use {best.transport}")
+        transport = best.transport
+        fields |= selection.table_fields(best)
+    how = "mpitrain preflight --transports"
+    about = {"when": time.strftime("%F"), "where": f"{ranks} ranks", "how": how}
+    table.write(path, table.document(about, DEFAULT, {}) | fields)
+    _show(f"GPU tensors will use {transport}")
 
 
 def _show(text: str) -> None:
     print(f"preflight: {text}", flush=True)
-
-
-def _document(best: selection.TrialResult) -> dict[str, object]:
-    """Return a tuning table that has nothing measured but this transport."""
-    where = f"{best.ranks} ranks on {len(best.hosts)} node(s)"
-    about = {"when": time.strftime("%F"), "where": where, "how": "mpitrain preflight --transports"}
-    return table.document(about, DEFAULT, {}) | selection.table_fields(best)

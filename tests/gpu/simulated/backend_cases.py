@@ -123,6 +123,29 @@ def assert_trains_over(backend, where="cuda", **options):
         assert bool(count_nccl_calls_of_a_step(model, optimizer)) == (backend == "nccl")
 
 
+def debug_mode_does_not_wait_for_a_collective_inside_its_launch():
+    """Without a progress thread, the thread that has the debug modes launches every all-gather."""
+    comm = mt.init(debug=True)
+    with mock.patch.object(comm.engine.seat, "background", False):
+        model = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(3))).cuda()
+        plain = torch.optim.SGD(model.parameters(), 0.1)
+        with mt.DistributedOptimizer(plain, model, schedule="dear", bucket_bytes=20_000) as ours:
+            for _ in range(3):
+                ours.zero_grad()
+                model(ones(64) + RANK).sum().backward()
+                ours.step()
+    assert len(set(comm.all_gather_object(model[0].weight.sum().item()))) == 1
+
+
+def nccl_is_not_used_after_a_failed_preflight():
+    with tuned(nccl_failure="crashes", gates=True), noted("failed the preflight .crashes"):
+        comm = mt.init()
+        assert comm.device_backend == "mpi" and comm.caller.gates
+        assert_trains_over("mpi")
+        mt.shutdown()
+        assert mt.init(device_backend="nccl").device_backend == "nccl"
+
+
 def nccl_is_the_default():
     with noted():
         assert mt.init().device_backend == "nccl"

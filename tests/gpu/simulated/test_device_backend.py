@@ -17,6 +17,8 @@ CASES = [
     "reproducible_runs_use_mpi",
     "tuned_transports_are_off_beside_nccl",
     "nccl_is_the_default",
+    "nccl_is_not_used_after_a_failed_preflight",
+    "debug_mode_does_not_wait_for_a_collective_inside_its_launch",
     "ranks_that_share_a_gpu_use_mpi",
     "a_wrong_sum_at_the_start_falls_back_to_mpi",
     "beside_an_earlier_nccl_group_mpi_is_used",

@@ -149,7 +149,11 @@ def test_a_containers_pmix_does_not_look_for_munge_unless_told(environ, capsys, 
 
 
 def test_a_module_may_be_joined_to_its_option():
-    assert launcher._options(["-n", "1", "-mmodule", "a", "-n"]).module == ["module", "a", "-n"]
+    assert launcher.parse_options(["-n", "1", "-mmodule", "a", "-n"]).module == [
+        "module",
+        "a",
+        "-n",
+    ]
 
 
 def test_bytes_that_are_not_utf8_are_quoted_for_bash():
@@ -164,7 +168,7 @@ def test_bytes_that_are_not_utf8_are_quoted_for_bash():
 @pytest.mark.parametrize("first", WORDS)
 def test_the_launcher_takes_none_of_them_for_its_own(program, first):
     words = [*program, first, *random_words(6, 20)]
-    command = launcher._program(launcher._options(["-n", "1", "--print", "--nodes=1", *words]))
+    command = launcher._program(launcher.parse_options(["-n", "1", "--print", "--nodes=1", *words]))
     assert command[:3] == [sys.executable, "-m", "mpitrain.start"]
     assert arguments.restore(command[3:]) == words and not arguments.at_risk(command)
 

@@ -58,7 +58,7 @@ def test_without_nccl_the_job_gets_the_fastest_transport(
     trials[0].update(ms)
     found = preflight(tmp_path, "--exclude", "bad", "--by", "mpiexec -n 4")
     assert (found.aware, found.mapped, found.gates) == (aware, mapped, gates)
-    assert dict(found.aware_with) == SETUP
+    assert dict(found.aware_with) == SETUP and found.nccl_failure == "crashes"
     assert [name for name, _ in trials[1]] == [NCCL, *OVER_MPI]
     _, launch = trials[1][-1]
     assert (launch.size, launch.options) == (4, ["--by", "mpiexec -n 4", "--exclude", "bad"])
@@ -86,6 +86,11 @@ def test_a_job_that_needs_no_choice_loses_the_old_one(
     assert [name for name, _ in trials[1]] == names
 
 
+def test_a_wrong_option_is_no_crash_of_a_transport(trials, tmp_path, capsys):
+    assert cli.main(["preflight", "--transports", str(tmp_path), "--nodez", "3"])
+    assert "did you mean '--nodes'" in capsys.readouterr().err and not trials[1]
+
+
 def test_a_node_without_a_gpu_driver_launches_nothing(trials, tmp_path, monkeypatch):
     monkeypatch.setattr(selection, "has_cuda_driver", lambda: False)
     assert preflight(tmp_path) is None and not trials[1]
@@ -104,6 +109,7 @@ def test_the_jobs_choice_replaces_only_the_transports_of_a_tuning_table(trials, 
         return table._with_job_transports(own, config.environment(variables | more))
 
     assert (read().aware, read().mapped) == (("inter",), False)
+    assert read().nccl_failure == "crashes"
     assert read().find("all_reduce", 4, 2, 8) == "ring"
     assert read(MPITRAIN_TABLE=str(tmp_path / "table.json")).mapped
 

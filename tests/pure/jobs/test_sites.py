@@ -84,7 +84,8 @@ def exported(name, inherited=None, **options):
     values = plan.values(plan.Run("a", ["train.py"], **options), site(name), name, 2, "60")[1]
     setup = render.render(SITES.parent, "parts/setup.sh.j2", values)
     script = f"set -eu; module() {{ :; }}; conda() {{ :; }}\n{setup}env"
-    output = subprocess.check_output(["bash", "-c", script], env=inherited or {}, text=True)
+    job = {"SLURM_JOB_NUM_NODES": "1", "PBS_NODEFILE": "/dev/null"} | (inherited or {})
+    output = subprocess.check_output(["bash", "-c", script], env=job, text=True)
     return dict(line.split("=", 1) for line in output.splitlines())
 
 
@@ -94,12 +95,18 @@ def test_a_site_exports_its_nccl_variables_unless_the_user_unsets_them(name):
     assert "NCCL_CROSS_NIC" not in exported(name, setup=["unset NCCL_CROSS_NIC"])
 
 
-def test_alps_requires_the_plugin_only_if_the_job_opts_in():
+@pytest.mark.parametrize("name", ["alps", "polaris"])
+def test_nccl_between_nodes_requires_the_sites_plugin(name, tmp_path):
+    def requires_plugin(hosts, inherited=None, **options):
+        (tmp_path / "hosts").write_text("\n".join(hosts) + "\n")
+        job = {"SLURM_JOB_NUM_NODES": str(len(set(hosts))), "PBS_NODEFILE": str(tmp_path / "hosts")}
+        return "NCCL_NET" in exported(name, job | (inherited or {}), **options)
+
     nccl, mpi = ({"MPITRAIN_DEVICE_BACKEND": backend} for backend in ("nccl", "mpi"))
-    assert "NCCL_NET" not in exported("alps") | exported("alps", inherited=nccl, env=mpi)
-    assert "NCCL_NET" in exported("alps", env=nccl)
-    assert "NCCL_NET" in exported("alps", inherited=nccl)
-    assert "NCCL_NET" in exported("alps", setup=["export MPITRAIN_DEVICE_BACKEND=nccl"])
+    assert requires_plugin("aabb") and requires_plugin("aabb", inherited=mpi, env=nccl)
+    assert not requires_plugin("aa")
+    assert not requires_plugin("aabb", inherited=nccl, env=mpi)
+    assert not requires_plugin("aabb", setup=["export MPITRAIN_DEVICE_BACKEND=mpi"])
 
 
 def script_of(name, kind="train", **options):
