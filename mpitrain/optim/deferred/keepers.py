@@ -86,8 +86,6 @@ class Pieces:
                                  for norm in torch._foreach_norm(counted, norm_type)])
         if norm_type == inf:
             total = self._agree(norms.max(), "max")
-            if total.is_cuda:  # NCCL's maximum drops a NaN; this adds 0 or NaN
-                total = total + self._agree(norms.max().clamp(max=0), "sum")
         else:
             total = self._agree(norms.pow(norm_type).sum(), "sum").pow(1 / norm_type)
         scale([*mine, *whole], max_norm, total)
