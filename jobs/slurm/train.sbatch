@@ -214,7 +214,8 @@ fi
 ((max_restarts == 0)) || cp --remove-destination "$run_dir/exclude" "$run_dir/exclude.current"
 
 if [[ $preflight == yes ]] && ! stop_asked; then
-    "$python" -m mpitrain preflight --transports "$run_dir" -n "$ranks" --nodes "$nodes" --exclude "$run_dir/exclude" || true
+    "$python" -m mpitrain preflight --transports "$run_dir" \
+        -n "$ranks" --nodes "$nodes" --exclude "$run_dir/exclude" || true
 fi
 rm -f "$run_dir/outcome"
 code=76

@@ -396,7 +396,8 @@ def test_bash_expands_variables_on_request_and_nothing_else(
 def test_every_launch_of_a_script_stages_the_environment(capsys, project, site):
     out, _ = printed(capsys, 'program = ["a.py"]\nstage_env = "$TMPDIR/a $(b)"', site=site)
     option = """ --stage-env="$TMPDIR"'/a $(b)' """
-    assert out.count(option) == out.count("-m mpitrain launch") > 0
+    launches = out.count("-m mpitrain launch") + out.count("preflight --transports")
+    assert out.count(option) == launches > 0
 
 
 def test_setup_lines_and_numbers_stay_as_typed(capsys, project):
