@@ -58,7 +58,7 @@ HANDED_OVER = {"Event", "LocalRounds", "ParameterState"}  # a program calls none
 INTERNAL = re.compile(  # members that only mpitrain calls
     "_(?!_call__).*|chosen|coordinator|fail|gradients|lane|note_step|retire|check_state_dict"
     "|follow|exchange|forward|listen|.*communication_state"
-    "|attach|reading_at|duplicate|subgroup|thread_safe"
+    "|attach|reading_at|duplicate|subgroup|thread_safe|use_table|uses_nccl"
     "|of|(begin|end|abort)_training|should_(stop|save)|is_stop_requested|expect_exit|resumed"
     "|read_answer|unsaved_seconds|ranks"
 )

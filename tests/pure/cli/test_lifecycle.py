@@ -50,7 +50,7 @@ EVENTS = {
     life.DIVERGENCE: f"{PREEMPT}; echo diverged > run/outcome; exit 1",
     life.NO_PROGRESS: "printf '5\\n5\\n5\\n' > run/starts; exit 137",
 }
-RANKS = """[[ $3 != jobs ]] || exit 0
+RANKS = """[[ $3 != jobs && $3 != preflight ]] || exit 0
 [[ ! -e launched ]] || { touch requeued; exit 0; }
 touch launched run/starts
 . ./event"""
