@@ -72,12 +72,23 @@ def tcp_store(rank: int, all_gather: AllGather) -> dist.Store:
 
 
 def _tcp_connector(rank: int, all_gather: AllGather) -> Callable[[], dist.Store]:
+    """If rank 0 cannot serve the store, the function that is returned raises on all ranks."""
     server = _find_server(rank, all_gather)
+    store, address, problem = None, None, ""
     if rank == 0:
-        store = _serve(server)
-        all_gather((store.host, store.port))
-        return lambda: store
-    return functools.partial(dist.TCPStore, *all_gather(None)[0])
+        try:
+            store = _serve(server)
+            address = store.host, store.port
+        except dist.DistError as error:
+            problem = f"rank 0 cannot serve torch's store on {server.host}: {error}"
+    address, problem = all_gather((address, problem))[0]
+
+    def connect() -> dist.Store:
+        if problem:
+            raise dist.DistNetworkError(problem)
+        return dist.TCPStore(*address) if store is None else store
+
+    return connect
 
 
 @contextlib.contextmanager

@@ -193,6 +193,13 @@ def an_error_at_the_start_falls_back_to_mpi():
     assert_trains_over("mpi")
 
 
+def a_store_that_does_not_start_falls_back_to_mpi():
+    """On several nodes, NCCL's ranks meet at a TCP store of rank 0."""
+    error = dist.DistNetworkError("cannot listen")
+    with mock.patch("mpitrain.comm.rendezvous._serve", side_effect=error), noted("cannot listen"):
+        assert mt.init(timeout=20).device_backend == "mpi"
+
+
 def a_hang_at_the_start_ends_the_job():
     mt.init(device_backend="mpi").barrier()
     mt.shutdown()

@@ -64,10 +64,11 @@ def test_a_rank_lost_inside_nccl_is_named_and_the_gpu_is_released(cases):
 def test_cases_on_three_ranks_of_two_nodes(tmp_path):
     program = PROGRAM, tmp_path, "methods_for_several_nodes_match_the_cpu"
     program += "all_phases_overlap_backward", "tensors_on_other_gpus_use_mpi"
+    program += ("a_store_that_does_not_start_falls_back_to_mpi",)
     program += ("an_error_at_the_start_falls_back_to_mpi",)  # the job must end well after it
     result = launch(3, "-m", "stand_in.kernels", *program, MPIR_CVAR_NUM_CLIQUES="2")
     assert result.returncode == 0, result.stderr
-    assert len(list(tmp_path.glob("*.passed"))) == 4 * 3
+    assert len(list(tmp_path.glob("*.passed"))) == 5 * 3
 
 
 def test_a_hang_at_the_start_ends_the_job_with_the_remedy(tmp_path):
