@@ -8,8 +8,8 @@ streams, so a round begins when the folds of the one before it have ended:
     messages                  `-> round 0              `-> round 1
     folding stream                        `-> fold |event          `-> fold |event
 
-Only where the MPI has passed the trial of `cli.transports`, which is noted in a tuning
-table; elsewhere memory crosses, see `crossing`. Never run on a GPU.
+It is used only where the MPI has passed the trial of `cli.transports`. Elsewhere tensors go through
+host memory: see `crossing`. Never run on a GPU.
 """
 
 from dataclasses import replace

@@ -134,7 +134,7 @@ class Device(Protocol):
     def may_shut(self):
         """Say whether the current stream may wait for the host.
 
-        Where `mpitrain tune` has found so, `gates` needs stream() -> what tells the current stream
+        Where a trial has found so, `gates` needs stream() -> what tells the current stream
         from others; words(count) -> so many int32 zeros in pinned memory; signal(address): the
         stream of the copies in sets that word to 1; call(function, address): the current stream
         has the host call it, in C.

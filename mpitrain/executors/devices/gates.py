@@ -18,7 +18,7 @@ order, and may let those of several streams take turns. So:
   engine's thread needs to open the gate. That is torch's to see to; the trial makes such calls.
 
 Where a transfer fails the gates open all the same, and the next call raises the cause. Only where
-`mpitrain tune` has tried it. Never run on a GPU. cuStreamWaitValue32 would spare the host function,
+its trial has passed. Never run on a GPU. cuStreamWaitValue32 would spare the host function,
 but CUDA does not see the order that it makes, and its manual warns of deadlocks.
 Source: CUDA Driver API, cuLaunchHostFunc and cuStreamWriteValue32.
 """

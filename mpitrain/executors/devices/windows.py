@@ -7,7 +7,7 @@ the way between two.
 
     tensor --copy--> window <--read-- the other ranks' streams
 
-Only where `mpitrain tune` has tried it. Never run on a GPU.
+Only where the trial of `cli.transports` has passed. Never run on a GPU.
 """
 
 import threading
