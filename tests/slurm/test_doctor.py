@@ -9,8 +9,6 @@ from mpitrain.cli.doctor.training import CHECKS
 
 def test_the_doctors_job_trains_on_two_nodes(slurm, tmp_path):
     config = (ROOT / "jobs" / "doctor.toml").read_text()
-    # The step time is a fixed amount of work, and the suites beside this one take most of the CPU.
-    config = config.replace('"--train"', '"--train", "--check-timeout", "300"')
     (tmp_path / "run.toml").write_text(config + "ranks_per_node = 1\n")
 
     number = re.search(r"submitted (\d+):", submit(slurm, tmp_path, 2, 15))[1]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM, TIMEOUT = Path(__file__).with_name("torch_cases.py"), 480
+PROGRAM, TIMEOUT = Path(__file__).with_name("torch_cases.py"), 180
 WRONG = "ranks_that_differ_in_count"
 LAUNCHES = {  # by number of ranks
     2: [
