@@ -153,6 +153,7 @@ def replay(profile, rank):
 MODELS = {
     "gpt": (gpt, {"layers": 8, "width": 512, "vocabulary": 8192, "batch": 4}),
     "gpt_small": (gpt, {"layers": 4, "width": 256, "vocabulary": 1000, "batch": 8}),
+    "gpt_small_1": (gpt, {"layers": 4, "width": 256, "vocabulary": 1000, "batch": 1}),
     "resnet50": (resnet50, {"image": 64}),
     "resnet50_32": (resnet50, {"image": 32}),
     "mlp": (mlp, {}),

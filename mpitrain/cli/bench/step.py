@@ -29,7 +29,7 @@ from mpitrain.cli.perfmodel import profiles
 from mpitrain.errors import UsageError
 from mpitrain.gradients.schedule import TABLE as SCHEDULES
 
-MODELS = ("gpt", "gpt_small", "resnet50", "resnet50_32", "mlp")
+MODELS = ("gpt", "gpt_small", "gpt_small_1", "resnet50", "resnet50_32", "mlp")
 PEERS = ("ddp", "ddp_fp16", "ddp_int8", "ddp_mpitrain", "ddp_nccl", "mpi", "horovod",
          "horovod_mpitrain")
 SAME = 1e-3     # relative distance of models that add float32 gradients in different orders
@@ -41,8 +41,9 @@ def check(argv):
     parser = BenchParser("step", "Time a training step with each schedule, and with DDP.")
     add = parser.add_argument
     add("-n", "--ranks", help="ranks to start, outside a job (default: 2)")
-    add("--model", default="gpt", help="gpt (34 M parameters), gpt_small (3.7 M), resnet50 "
-        "(25.6 M, 64x64), resnet50_32 (32x32), mlp (12.6 M), or replay:PROFILE, whose layers sleep "
+    add("--model", default="gpt", help="gpt (34 M parameters), gpt_small (3.7 M), gpt_small_1 "
+        "(with a batch of 1), resnet50 (25.6 M, 64x64), resnet50_32 (32x32), mlp (12.6 M), or "
+        "replay:PROFILE, whose layers sleep "
         f"for the times in a file or of {', '.join(profiles.names())}")
     add("--schedule", default="auto,wait_free,at_end", help="all, or names: "
         f"auto,{','.join(SCHEDULES)}")

@@ -25,7 +25,7 @@ from mpitrain.utils import filesystem
 Result = tuple[str, str]  # the verdict and its reason; only rank 0's counts
 RECIPE = "lean_diloco"
 ONE_BIT_METHODS = RECIPE, "one_bit_diloco"
-BENCH = f"step --model gpt_small --schedule wait_free --bucket-bytes 4M --methods int8,{RECIPE}"
+BENCH = f"step --schedule wait_free --bucket-bytes 4M --methods int8,{RECIPE}"
 ROUNDS = 8  # of one step each, so they hold two whole rounds of RECIPE
 
 
@@ -63,10 +63,11 @@ def check_step_time(comm: Any) -> Result:
         return "SKIP", "needs several ranks, and gloo or NCCL"
     if comm.device.type == "cuda":
         check_process_group(comm)
-        backend, options = "NCCL", "--device gpu --peers ddp_nccl:4M"
+        backend, options = "NCCL", "--model gpt_small --device gpu --peers ddp_nccl:4M"
     else:
         peers.end(comm)  # the benchmark makes gloo the default group
-        backend, options = "gloo", "--peers ddp:4M"
+        # With the batch of a GPU, the steps on busy CPUs could be taken for a hang.
+        backend, options = "gloo", "--model gpt_small_1 --peers ddp:4M"
     _, _, *timed = ways.made(step.check(f"{BENCH} {options}".split()), comm)
     timed[2].step()  # with this one, the warm-up of RECIPE includes a round
     dense, int8, recipe, peer = step.measured(comm, timed, ROUNDS, 1).values()

@@ -72,7 +72,8 @@ def prepare(setup):
     from mpitrain.cli.bench import models
     from mpitrain.cli.doctor import training_loops
 
-    models.MODELS["gpt_small"] = models.mlp, {"layers": 1, "width": 64}
+    for name in "gpt_small", "gpt_small_1":
+        models.MODELS[name] = models.mlp, {"layers": 1, "width": 64}
     training_loops.find_spec = lambda name: None
     globals()[setup]()
 
