@@ -40,10 +40,7 @@ LAUNCHES = {  # by number of ranks and name; four ranks take two, to stay well w
         "should_stop_does_not_touch_the_gpu",
         "all_ranks_stop_in_the_same_step",
     ],
-    (4, "hsdp"): [
-        "hsdp_resumes_and_matches_one_process",
-        "hsdp_methods_resume_and_match_gloo",
-    ],
+    (4, "hsdp"): ["hsdp_resumes_and_matches_one_process", "hsdp_methods_resume_and_match_gloo"],
     (4, "others"): [
         "tensor_and_pipeline_parallelism_match_one_process",
         "all_phases_overlap_backward",
