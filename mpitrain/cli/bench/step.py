@@ -43,8 +43,8 @@ def check(argv):
     add("-n", "--ranks", help="ranks to start, outside a job (default: 2)")
     add("--model", default="gpt", help="gpt (34 M parameters), gpt_small (3.7 M), gpt_small_1 "
         "(with a batch of 1), resnet50 (25.6 M, 64x64), resnet50_32 (32x32), mlp (12.6 M), or "
-        "replay:PROFILE, whose layers sleep "
-        f"for the times in a file or of {', '.join(profiles.names())}")
+        "replay:PROFILE, whose layers sleep for the times in a file or of "
+        f"{', '.join(profiles.names())}")
     add("--schedule", default="auto,wait_free,at_end", help="all, or names: "
         f"auto,{','.join(SCHEDULES)}")
     add("--optimizer", default="sgd", help="sgd, or adamw, which is fused")
