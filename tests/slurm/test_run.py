@@ -22,6 +22,9 @@ def assert_weights(folder):
 @pytest.mark.waits
 def test_a_job_survives_a_time_limit_a_killed_rank_and_a_nan_batch(slurm, tmp_path):
     job = slurm.submit(tmp_path, 0, minutes=1, warn_seconds=0, program=[PROGRAM])
+    job.until_said("outcome: requeue")
+    # On a busy machine, each later start would use up its minute too.
+    slurm.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=10")
     job.wait("COMPLETED")
 
     log = job.text()
