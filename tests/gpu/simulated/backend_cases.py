@@ -97,6 +97,7 @@ def own_group(backend="nccl"):
     store = dist.FileStore(str(FOLDER / f"store.{next(STORES)}"), SIZE)
     dist.init_process_group(backend, store=store, rank=RANK, world_size=SIZE)
     yield
+    load_mpi().COMM_WORLD.Barrier()  # or gloo would fail on a rank that is still connecting
     dist.destroy_process_group()
 
 
