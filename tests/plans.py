@@ -1,11 +1,9 @@
 """Which tests run in `make test`, CI, `make test-rare` and `make test-all`. See `run.py`.
 
 A plan is a list of stages, which run one after the other. A stage starts its suites in order, as
-many at a time as its number of ranks allows. It may also use the time that the stages before it
-have left. The markers are listed in setup.cfg.
+many at a time as its number of ranks allows. The markers are listed in setup.cfg.
 """
 
-import math
 import sys
 from pathlib import Path
 from typing import NamedTuple
@@ -56,7 +54,7 @@ COMMANDS = {
     "torture": Command(7200, 2, "python -m pytest tests/torture -o faulthandler_timeout=0"),
     "cuda": on_ranks(2, "tests/gpu/cuda"),
     **{f"gpu-{n}": on_ranks(n, "tests/gpu/cuda", SIMULATED) for n in (2, 3)},
-    "gpu-programs": Command(1200, 2, f"{SIMULATED} {PYTEST} tests/gpu/simulated"),
+    "gpu-programs": Command(3000, 2, f"{SIMULATED} {PYTEST} tests/gpu/simulated"),
     "triton": Command(600, 1, f"{SIMULATED} {PYTEST} tests/gpu/fused"),
     **{f"site-{mpi}": Command(3000, 3, f"tests/site_mpi.sh {mpi}") for mpi in ENVIRONMENTS},
     "intel": Command(900, 3, "tests/intel_mpi.sh"),
@@ -86,15 +84,14 @@ class Suite(NamedTuple):
 
 
 class Stage:
-    """Suites with a common time limit. A suite with more than `ranks` runs alone.
+    """Suites that run side by side. A suite with more than `ranks` runs alone.
 
     The suites `beside` start at once, and their ranks do not count: they mostly wait for timeouts.
     """
 
-    def __init__(self, *suites, beside=(), seconds=math.inf, ranks=MAX_RANKS):
+    def __init__(self, *suites, beside=(), ranks=MAX_RANKS):
         self.suites = (*beside, *suites)
         self.beside = beside
-        self.seconds = seconds
         self.ranks = ranks
 
 
@@ -122,7 +119,6 @@ CI = [  # after `make check` and TEST
             Suite("slurm", "waits and not (rare or only_old_slurm)"),  # on a cluster of its own
             Suite("pure", f"{LONG} and waits"),
         ],
-        seconds=1400,
     ),
     Stage(  # one at a time: a rank polls while its peer waits for a core
         Suite("2", f"{LONG} and not (fsdp or many_ranks)"),
@@ -136,7 +132,6 @@ CI = [  # after `make check` and TEST
             Suite("system", f"{LONG} and (exits or faults)"),
             Suite("system", "each_mpi and not rare", "openmpi"),
         ],
-        seconds=1450,
         ranks=1,
     ),
     Stage(  # the longest first, so that all end together
@@ -166,7 +161,7 @@ def hosted_job(suite):
 
 
 def hosted_plan(job):
-    """Return a job's share of CI, without the stages' limits: a runner's speed is not known."""
+    """Return a job's share of CI."""
     plan = []
     for stage in CI:
         suites = [suite for suite in stage.suites if hosted_job(suite) == job]

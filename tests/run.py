@@ -4,8 +4,8 @@
     python tests/run.py all-ranks           another plan
     python tests/run.py pure 3 -- -k dear   suites, with options for pytest
 
-A suite fails if a test fails, if it or its stage does not end in time, or if no test passes. Its
-output and its JUnit report, with every duration and the reason for each skip, are in build/tests/.
+A suite fails if a test fails, if it does not end in time, or if no test passes. Its output and its
+JUnit report, with every duration and the reason for each skip, are in build/tests/.
 TEST_SECONDS limits the whole run.
 """
 
@@ -36,10 +36,8 @@ def main(arguments):
             sys.exit(f"unknown suite {name!r}: choose one of {', '.join(known)}")
     runs, end = [], time.monotonic() + float(os.environ.pop("TEST_SECONDS", "inf"))
     for name in names:
-        deadline = 0
         for stage in plans.PLANS.get(name, [plans.Stage(plans.Suite(name))]):
-            deadline = max(deadline, time.monotonic()) + stage.seconds
-            runs += run_stage(stage, min(deadline, end), options, quiet=name in plans.PLANS)
+            runs += run_stage(stage, end, options, quiet=name in plans.PLANS)
     print_slowest("suites", [(run.seconds, str(run.suite)) for run in runs])
     print_slowest("tests", [duration for run in runs for duration in run.durations])
     for run in runs:
@@ -76,7 +74,7 @@ def run_stage(stage, deadline, options, quiet):
         for run in running:
             run.stop()
     for run in running + waiting:
-        run.failures.append("its stage has run out of time")
+        run.failures.append("the run has used up its TEST_SECONDS")
         run.summarize()
     return runs
 

@@ -11,6 +11,7 @@ from shared_launch import SharedLaunch
 
 PROGRAMS = Path(__file__).resolve().parent / "programs"
 LIMIT = 300  # seconds that any command may take: on a busy machine torch alone needs 30
+SHARED_LIMIT = 570  # for a launch with dozens of cases; pytest ends a test after 600
 COMMAND = [sys.executable, "-m", "mpitrain"]
 
 

@@ -4,7 +4,7 @@ import sys
 from functools import partial
 
 import pytest
-from launched import COMMAND, LIMIT, PROGRAMS, execute
+from launched import COMMAND, PROGRAMS, SHARED_LIMIT, execute
 from shared_launch import SharedLaunch, selected
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.long]
@@ -29,7 +29,7 @@ CASES += on("mpitrain", "released_method generated_programs")
 
 def start(command, environ, out, cases):
     words = [*command, PROGRAMS / "lightning_cases.py", out, *cases]
-    return execute(*words, environ=environ, timeout=1.9 * LIMIT)  # for some fifty cases
+    return execute(*words, environ=environ, timeout=SHARED_LIMIT)
 
 
 def check(command, environ, out, cases):

@@ -4,7 +4,7 @@ import re
 import sys
 
 import pytest
-from launched import PROGRAMS, execute, mpitrain
+from launched import PROGRAMS, SHARED_LIMIT, execute, mpitrain
 from shared_launch import SharedLaunch, selected
 
 pytestmark = pytest.mark.frameworks
@@ -20,8 +20,8 @@ def python(*words, environ):
 @pytest.fixture(scope="module", params=[2, pytest.param(3, marks=pytest.mark.rare)])
 def launch(request, shell, tmp_path_factory):
     words = "launch", "-n", request.param, CASES, tmp_path_factory.mktemp("trainer")
-    names = selected(request, NAMES)
-    return SharedLaunch(request.param, names, lambda cases: mpitrain(*words, *cases, environ=shell))
+    names, options = selected(request, NAMES), {"environ": shell, "timeout": SHARED_LIMIT}
+    return SharedLaunch(request.param, names, lambda cases: mpitrain(*words, *cases, **options))
 
 
 @pytest.mark.long

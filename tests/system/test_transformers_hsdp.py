@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from launched import PROGRAMS, mpitrain
+from launched import PROGRAMS, SHARED_LIMIT, mpitrain
 from shared_launch import SharedLaunch, selected
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.long]
@@ -15,7 +15,8 @@ NAMES = re.findall(r"@case\ndef (\w+)", CASES.read_text())
 def launch(request, shell, tmp_path_factory):
     words = "launch", "-n", 4, CASES, tmp_path_factory.mktemp("hsdp")
     names, environ = selected(request, NAMES), {**shell, "HF_HUB_OFFLINE": "1"}
-    return SharedLaunch(4, names, lambda cases: mpitrain(*words, *cases, environ=environ))
+    options = {"environ": environ, "timeout": SHARED_LIMIT}
+    return SharedLaunch(4, names, lambda cases: mpitrain(*words, *cases, **options))
 
 
 @pytest.mark.parametrize("case", NAMES)

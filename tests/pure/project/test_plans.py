@@ -112,7 +112,7 @@ def test_a_stage_runs_suites_together_only_within_its_ranks(script_suites, monke
     first, second = script_suites(
         2, a="until test -e c.ran; do :; done; touch a.ran", b="cat a.ran"
     )
-    stage = plans.Stage(first, second, *script_suites(1, c="touch c.ran"), seconds=60, ranks=3)
+    stage = plans.Stage(first, second, *script_suites(1, c="touch c.ran"), ranks=3)
     monkeypatch.setitem(plans.PLANS, "mine", [stage])
     assert run.main(["mine"]) == 0
 
@@ -124,34 +124,22 @@ def test_a_suite_runs_beside_others_that_still_run_one_at_a_time(script_suites, 
         b="mv a.ran b.ran",
         c="touch c.began; until test -e b.ran; do :; done",
     )
-    stage = plans.Stage(first, second, beside=[beside], seconds=30, ranks=1)
+    stage = plans.Stage(first, second, beside=[beside], ranks=1)
     monkeypatch.setitem(plans.PLANS, "mine", [stage])
     assert run.main(["mine"]) == 0
 
 
-def test_a_stage_may_use_the_time_that_the_one_before_has_left(script_suites, monkeypatch):
-    first, second = script_suites(1, a="true", b="true")
-    stages = [plans.Stage(first, seconds=60), plans.Stage(second, seconds=0)]
-    monkeypatch.setitem(plans.PLANS, "mine", stages)
-    assert run.main(["mine"]) == 0
-
-
 @pytest.mark.long
-def test_after_its_time_limit_a_stage_fails_and_the_next_runs(script_suites, monkeypatch, capfd):
-    hangs, waits, passes = script_suites(4, hangs="sleep 60", waits="true", passes="true")
-    stages = [plans.Stage(hangs, waits, seconds=1), plans.Stage(passes)]
-    monkeypatch.setitem(plans.PLANS, "mine", stages)
+def test_the_limit_of_the_run_fails_the_suites_that_have_not_ended(
+    script_suites, monkeypatch, capfd
+):
+    passes, hangs, waits = script_suites(4, passes="true", hangs="sleep 60", waits="true")
+    monkeypatch.setitem(plans.PLANS, "mine", [plans.Stage(passes, hangs), plans.Stage(waits)])
+    monkeypatch.setenv("TEST_SECONDS", "4")
     assert run.main(["mine"]) == 1
     output = capfd.readouterr().out
-    assert output.count("has run out of time") == 2 and "=== 1 passed, 2 failed" in output
-    assert re.search(r"the slowest suites\n +[\d.]+ s  hangs\n", output)
-
-
-def test_the_limit_of_the_whole_run_ends_a_stage_without_one(script_suites, monkeypatch, capfd):
-    monkeypatch.setitem(plans.PLANS, "mine", [plans.Stage(*script_suites(1, slow="sleep 5"))])
-    monkeypatch.setenv("TEST_SECONDS", "0.2")
-    assert run.main(["mine"]) == 1
-    assert "has run out of time" in capfd.readouterr().out
+    assert output.count("has used up its TEST_SECONDS") == 2 and "=== 1 passed, 2 failed" in output
+    assert re.search(r"the slowest suites\n(.*\n)? +[\d.]+ s  hangs\n", output)
 
 
 def test_an_unknown_suite_is_refused_before_the_first_is_run(capsys):
