@@ -132,11 +132,9 @@ def shared_lister():
 
 @pytest.fixture(autouse=True)
 def quick_listing(shared_lister):
-    """test_damage.py and the programs of the system tests use the real listing process."""
-    with pytest.MonkeyPatch.context() as patch:  # the fixture would undo a test's patches later
-        if "mpitrain.checkpoint.checkpoints" in sys.modules:
-            for module in ("reading.opening", "checkpoints"):
-                patch.setattr(f"mpitrain.checkpoint.{module}.Lister", lambda: shared_lister)
+    """test_damage.py and most programs of the system tests use the real listing process."""
+    is_used = "mpitrain.checkpoint.checkpoints" in sys.modules
+    with listing.listed_by(shared_lister) if is_used else contextlib.nullcontext():
         yield
 
 

@@ -1,10 +1,12 @@
 """One process lists all checkpoints of a test run. A process for each would import h5py anew."""
 
+import contextlib
 import json
 import os
 import subprocess
 import sys
 import threading
+from unittest import mock
 
 from mpitrain import errors
 
@@ -62,3 +64,19 @@ class Lister:
             self.process.wait()
             self.process.stdout.close()
             self.process = None
+
+
+@contextlib.contextmanager
+def listed_by(lister):
+    """Let `lister` list every checkpoint that this process opens."""
+    with contextlib.ExitStack() as stack:
+        for module in "reading.opening", "checkpoints":
+            stack.enter_context(mock.patch(f"mpitrain.checkpoint.{module}.Lister", lambda: lister))
+        yield
+
+
+@contextlib.contextmanager
+def one_lister():
+    """For a program with many cases."""
+    with contextlib.closing(Lister()) as lister, listed_by(lister):
+        yield

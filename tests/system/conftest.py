@@ -63,8 +63,8 @@ def libraries(shell, tmp_path_factory):
     return {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1", "HF_HOME": str(home)}
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def manual(shell, tmp_path_factory):
-    """A Manual, which runs the examples of this module's pages in one launch."""
+    """A Manual, which runs the examples of all pages in one launch."""
     with closing(Manual(tmp_path_factory.mktemp("manual"), shell)) as opened:
         yield opened

@@ -4,7 +4,7 @@ import re
 
 import pytest
 from exports import needs_torchscript
-from launched import PROGRAMS, mpitrain
+from launched import PROGRAMS, SHARED_LIMIT, mpitrain
 from plans import ROOT
 from shared_launch import SharedLaunch, selected
 
@@ -20,10 +20,11 @@ QUANTIZED_CASES = re.findall(r"@case\ndef (\w+)", QUANTIZED.read_text())
 def launch(request, shell, libraries, tmp_path_factory):
     environ = shell | libraries
     environ["PYTHONPATH"] += f":{ROOT / 'tests' / 'support'}"
+    options = {"environ": environ, "timeout": SHARED_LIMIT}
 
     def start(cases):
         out = tmp_path_factory.mktemp("models")
-        return mpitrain("launch", "-n", 2, PROGRAM, out, *cases, environ=environ, timeout=550)
+        return mpitrain("launch", "-n", 2, PROGRAM, out, *cases, **options)
 
     return SharedLaunch(2, selected(request, NAMES), start)
 
@@ -41,11 +42,12 @@ def quantized_launch(request, shell, libraries, tmp_path_factory):
     folder = ROOT / ".venv" / "recipes" / "quantization"
     assert folder.exists(), "torchao and bitsandbytes are not installed: run `make recipes`"
     environ = shell | libraries
-    environ["PYTHONPATH"] += f":{folder}"
+    environ["PYTHONPATH"] += f":{folder}:{ROOT / 'tests' / 'support'}"
+    options = {"environ": environ, "timeout": SHARED_LIMIT}
 
     def start(cases):
         out = tmp_path_factory.mktemp("quantized")
-        return mpitrain("launch", "-n", 2, QUANTIZED, out, *cases, environ=environ, timeout=550)
+        return mpitrain("launch", "-n", 2, QUANTIZED, out, *cases, **options)
 
     return SharedLaunch(2, selected(request, QUANTIZED_CASES), start)
 

@@ -3,8 +3,8 @@
 Most of such a process's time goes into these imports, and a third of that into collections that
 free nothing. Afterwards the collector runs as usual, and skips what has been imported.
 
-Without a GPU, Triton is hidden, as in torch's build for CPUs. torch would import it in vain, and at
-the exit it would report the objects that the collector has skipped as leaks.
+Without a GPU, Triton and CUDA's bindings are hidden, as in torch's build for CPUs. torch would
+import them in vain, and Triton would report the objects that the collector has skipped as leaks.
 """
 
 import gc
@@ -40,4 +40,4 @@ class Finder:
 
 sys.meta_path.insert(0, Finder)
 if not (os.environ.get("CUDA_STAND_IN") or any(map(os.path.exists, GPU_FILES))):
-    sys.modules["triton"] = None
+    sys.modules["triton"] = sys.modules["cuda"] = None

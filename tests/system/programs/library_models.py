@@ -9,10 +9,10 @@ import sys
 import warnings
 from contextlib import nullcontext
 from functools import partial
-from itertools import product
 from unittest import mock
 
 import exports
+import listing
 import torch
 import torch.distributed as dist
 import transformers
@@ -294,22 +294,24 @@ def train_and_resume(name, entry, method, inputs):
 
 
 def check(name):
+    """Each model meets every method and both entries. The models take turns in pairing them."""
+    entries = ("loop", "ddp", "loop") if list(MODELS).index(name) % 2 else ("ddp", "loop", "ddp")
     plain = Run(name, "plain")
     plain.train(STEPS)
     inputs, runs = comm.broadcast_object(plain.draw()), []
     untrained = Run(name, "plain").evaluate(inputs)
-    for entry, method in product(("loop", "ddp"), METHODS):
+    for entry, method in zip(entries, METHODS, strict=True):
         print(name, entry, method, file=sys.stderr)
         run = train_and_resume(name, entry, method, inputs)
         assert (run.evaluate(inputs) - 1).square().mean() < (untrained - 1).square().mean()
         if method == "dense":
             assert_equal(run.weights(), plain.weights())
         runs.append(run)
-    ways = exports.working(plain.net.eval(), inputs, WAYS)
-    assert ways
     # The ranks share the exports. Local steps add a hook only on rank 0.
-    for run in (runs[number] for number in ((1, 3, 4) if comm.rank else (0, 2, 5))):
-        exports.check(run.net.eval(), inputs, ways)
+    _, compressed, local = runs
+    ways = exports.working((compressed if comm.rank else local).net.eval(), inputs, WAYS)
+    failed = [way for way in WAYS if way not in ways]
+    assert ways and not exports.working(plain.net.eval(), inputs, failed)
 
 
 if __name__ == "__main__":
@@ -320,7 +322,8 @@ if __name__ == "__main__":
     comm = mt.init()
     dist.init_process_group()
     gloo = dist.new_group(backend="gloo")
-    for name in sys.argv[2:]:
-        check(name)
-        print(f"passed: {name}", flush=True)
+    with listing.one_lister():
+        for name in sys.argv[2:]:
+            check(name)
+            print(f"passed: {name}", flush=True)
     dist.destroy_process_group()

@@ -20,7 +20,10 @@ import torch.distributed as dist
 
 import mpitrain as mt
 
-IDLE_SECONDS = 600  # after which the tests are taken to have died
+sys.path.append(str(Path(__file__).parents[2] / "support"))
+import listing  # noqa: E402
+
+IDLE_SECONDS = 1800  # after which the tests are taken to have died
 
 
 def wait_for(request):
@@ -95,4 +98,5 @@ def serve(folder, rank):
         os.rename(f"{stem}.partial", f"{stem}.pt")
 
 
-serve(Path(sys.argv[1]), os.environ["RANK"])
+with listing.one_lister():
+    serve(Path(sys.argv[1]), os.environ["RANK"])

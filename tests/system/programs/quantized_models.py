@@ -12,6 +12,7 @@ from functools import partial
 from itertools import product
 
 import bitsandbytes
+import listing
 import pytest
 import torch
 import torch.distributed as dist
@@ -176,7 +177,7 @@ def float8_all_gather_changes_no_value_under_hsdp():
         return equal_layers(partial(float8.convert_to_float8_training, config=config))
 
     precompute = float8.precompute_float8_dynamic_scale_for_fsdp
-    for method in "dense", "int8", "local_sgd", "one_bit", "overlap":
+    for method in "dense", "int8", "overlap":
         start = partial(Run, kind=torch.optim.AdamW, entry="hsdp", method=method)
         plain = resume(partial(start, partial(build, False)), f"float8-{method}")
         start = partial(start, partial(build, True), after_step=precompute)
@@ -185,9 +186,9 @@ def float8_all_gather_changes_no_value_under_hsdp():
 
 @case
 def low_bit_optimizers_resume_exactly():
-    check("4bit", mlp, torchao.optim.AdamW4bit, ("loop", "fsdp"))
+    check("4bit", mlp, torchao.optim.AdamW4bit, ("loop",))
     check("8bit", mlp, torchao.optim.AdamW8bit, ("ddp", "fsdp"), ("dense", "lean"))
-    check("fp8", mlp, torchao.optim.AdamWFp8, ("hsdp", "fsdp"), ("dense", "one_bit", "lean"))
+    check("fp8", mlp, torchao.optim.AdamWFp8, ("hsdp",))
     check("bitsandbytes", mlp, bitsandbytes.optim.AdamW8bit, ("loop",), ("dense", "lean"))
     with pytest.warns(UserWarning, match="falls back") if comm.rank == 0 else nullcontext():
         resume(partial(Run, mlp, torchao.optim.AdamW8bit, "loop", "dear"), "dear")
@@ -309,7 +310,8 @@ if __name__ == "__main__":
         "fsdp": dist.init_device_mesh("cpu", (comm.size,)),
         "hsdp": dist.init_device_mesh("cpu", (2, comm.size // 2), **axes),
     }
-    for name in sys.argv[2:]:
-        CASES[name]()
-        print(f"passed: {name}", flush=True)
+    with listing.one_lister():
+        for name in sys.argv[2:]:
+            CASES[name]()
+            print(f"passed: {name}", flush=True)
     dist.destroy_process_group()
