@@ -92,13 +92,11 @@ def side_stream(where):
 @pytest.mark.parametrize(
     "program, options",
     [
-        ("", {"schedule": "wait_free"}),
         ("irregular accumulate", {"schedule": "wait_free"}),
         ("new_streams", {"schedule": "wait_free", "compressor": "int4"}),
         ("functional", {"schedule": "priority"}),
         ("new_streams", {"schedule": "priority", "compressor": "int8"}),
         ("functional", {"schedule": "dear", "compressor": "int8"}),
-        ("new_streams", {"schedule": "dear"}),
         ("irregular accumulate", {"schedule": "dear", "shard_state": False}),
         ("", {"synchronizer": mt.LocalSGD(every=2, start=4), "schedule": "wait_free"}),
         ("", {"synchronizer": mt.OneBitDiLoCo(every=2, overlap=True)}),

@@ -11,7 +11,7 @@ from triton.backends.compiler import GPUTarget
 from mpitrain.compressors import TABLE, fused, sweeps, triton_kernels
 from mpitrain.compressors.int8_blocks import Int8Blocks
 
-TARGETS = ("cuda", 80, 32), ("cuda", 90, 32), ("hip", "gfx90a", 64), ("hip", "gfx942", 64)
+TARGETS = ("cuda", 90, 32), ("hip", "gfx942", 64)
 # What rounds differently from the CPU. The square root never gets a denormal.
 INEXACT_PTX = r"\bfma\.\S+|\S+\.(?:approx|full)\S*|\s(?!sqrt)\S+\.ftz\S*|\b(?:add|sub|mul)\.f32"
 

@@ -38,7 +38,10 @@ def run(program):
         sys.modules.pop(file.stem, None)  # each program gets a new `task.net`
     sys.path[0] = str(program.parent)
     with register_optimizer_step_pre_hook(note_step):
-        runpy.run_path(str(program), run_name="__main__")
+        try:
+            runpy.run_path(str(program), run_name="__main__")
+        except SystemExit as ending:
+            assert not ending.code, ending
     return {
         "devices": devices,
         "backends": backends,

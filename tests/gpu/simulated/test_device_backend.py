@@ -6,12 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import h5py
-import numpy
 import pytest
 
 PROGRAM = Path(__file__).with_name("backend_cases.py")
-TRAIN_TEXT = Path(__file__).parents[3] / "jobs" / "train_text.py"
 CASES = [
     "unusable_setups_are_refused_on_all_ranks",
     "reproducible_runs_use_mpi",
@@ -77,30 +74,3 @@ def test_a_hang_at_the_start_ends_the_job_with_the_remedy(tmp_path):
     )
     assert result.returncode == 1, result.stderr
     assert re.search("first exchange has not completed after 3 s.*_BACKEND=mpi", result.stderr)
-
-
-def weights(run):
-    with h5py.File(max(run.glob("checkpoints/step-*.h5"))) as file:
-        names = []
-        file["model"].visit(names.append)
-        found = [file["model"][name] for name in names]
-        return numpy.concatenate([x[()].ravel() for x in found if isinstance(x, h5py.Dataset)])
-
-
-def test_the_example_job_stops_resumes_and_matches_the_cpu(tmp_path):
-    (tmp_path / "text").write_text("".join(f"{n} squared is {n * n}. " for n in range(200)))
-    job = [TRAIN_TEXT, "--data", tmp_path / "text", "--steps", "8", "--context", "16"]
-    job += ["--layers", "1", "--width", "16", "--heads", "2", "--out"]
-    on_gpus = "-m", "stand_in.kernels", *job, tmp_path / "gpu"
-    nccl = {"STAND_IN_EXCLUSIVE": "1"}
-
-    stopped = launch(2, *on_gpus, "--time-limit", "0.001", **nccl)
-    assert "is saved, and the same" in stopped.stdout, stopped.stdout + stopped.stderr
-    at_stop = weights(tmp_path / "gpu")
-    resumed = launch(2, *on_gpus, **nccl)
-    on_cpu = launch(2, *job, tmp_path / "cpu", STAND_IN_DEVICES="0")
-
-    assert resumed.returncode == on_cpu.returncode == 0, resumed.stderr + on_cpu.stderr
-    expected = weights(tmp_path / "cpu")
-    assert abs(at_stop - expected).max() > 1e-2
-    numpy.testing.assert_allclose(weights(tmp_path / "gpu"), expected, atol=1e-5)

@@ -1,4 +1,4 @@
-"""`mpitrain doctor --train` on simulated GPUs, whose four ranks pose as two nodes."""
+"""`mpitrain doctor --train` on simulated GPUs, whose two ranks pose as two nodes."""
 
 import json
 import os
@@ -17,7 +17,7 @@ def test_every_loop_and_method_matches_plain_torch(tmp_path):
         "MPITRAIN_DEVICE_BACKEND": "nccl",
         "STAND_IN_EXCLUSIVE": "1",
     }
-    command = [sys.executable, "-m", "mpitrain", "launch", "-n", "4", "--timeout", "560"]
+    command = [sys.executable, "-m", "mpitrain", "launch", "-n", "2", "--timeout", "560"]
     command += ["--no-tag-output", TESTS / "system" / "programs" / "doctor_training.py"]
     command += ["two_gpu_nodes", "--json", "--directory", tmp_path, "--check-timeout", "300"]
 

@@ -1,7 +1,4 @@
-"""The programs of jobs/ and of two pages train on GPUs. They share one launch of example_cases.py.
-
-test_device_backend.py runs train_text.py.
-"""
+"""The programs of jobs/ and of two pages train on GPUs, in one launch of example_cases.py."""
 
 import os
 import re
@@ -39,6 +36,7 @@ BACKENDS = {  # of torch.distributed. The programs that do not start MPI come fi
     "validation": None,
     "custom_compressor": None,
     "tensorboard_logging": None,
+    "train_text": None,
 }
 SHARDED = {"fsdp2", "hsdp_dcp", "lightning_hsdp"}
 PAGES = "cluster", "guide"  # whose first program is run
@@ -47,6 +45,7 @@ ARGUMENTS = {
     "peft_lora": "notes.txt",
     "trl_sft": "notes.txt",
     "finetune": "tiny --data=notes.txt --context=16 --steps=2 --compressor=int8",
+    "train_text": "--data=squares.txt --steps=2 --context=16 --layers=1 --width=16 --heads=2",
 }
 SHORTER = {  # file: the text to replace, and its replacement
     "task.py": ("randn(512,", "randn(64,"),
@@ -80,6 +79,7 @@ def write_programs(folder):
     with mock.patch.object(tiny_gpt2, "POSITIONS", 128):  # on GPUs, TRL pads to this length
         tiny_gpt2.write_model(folder / "tiny")
     (folder / "notes.txt").write_text("".join(f"the fox {'z' * n}.\n" for n in range(16)))
+    (folder / "squares.txt").write_text("".join(f"{n} squared is {n * n}. " for n in range(200)))
 
 
 @pytest.fixture(scope="module")

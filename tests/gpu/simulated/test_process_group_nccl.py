@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM, TIMEOUT = Path(__file__).with_name("torch_cases.py"), 180
+PROGRAM, TIMEOUT = Path(__file__).with_name("torch_cases.py"), 450
 WRONG = "ranks_that_differ_in_count"
-LAUNCHES = {  # by number of ranks and name; four ranks take two, to stay well within TIMEOUT
-    (2, "all"): [
+LAUNCHES = {  # by number of ranks
+    2: [
         "int8_matches_gloo",
         "a_second_communicator_waits_for_the_first",
         "all_phases_overlap_backward",
@@ -33,15 +33,16 @@ LAUNCHES = {  # by number of ranks and name; four ranks take two, to stay well w
         "the_python_reducer_is_refused",  # late, because DDP then changes torch's settings
         WRONG,
     ],
-    (3, "all"): [
+    3: [
         "plain_ddp_matches_one_process",
         "compressors_match_gloo",
         "synchronizers_match_gloo",
         "should_stop_does_not_touch_the_gpu",
         "all_ranks_stop_in_the_same_step",
     ],
-    (4, "hsdp"): ["hsdp_resumes_and_matches_one_process", "hsdp_methods_resume_and_match_gloo"],
-    (4, "others"): [
+    4: [
+        "hsdp_resumes_and_matches_one_process",
+        "hsdp_methods_resume_and_match_gloo",
         "tensor_and_pipeline_parallelism_match_one_process",
         "all_phases_overlap_backward",
         "shards_may_be_uneven_or_empty",
@@ -55,11 +56,11 @@ LAUNCHES = {  # by number of ranks and name; four ranks take two, to stay well w
 @pytest.fixture(scope="module")
 def launch(tmp_path_factory):
     @functools.cache
-    def run(size, name):
+    def run(size):
         folder = tmp_path_factory.mktemp("nccl")
         command = ["timeout", "--kill-after=40", str(TIMEOUT), sys.executable, "-m", "mpitrain"]
         command += ["launch", "-n", str(size), "-m", "stand_in.kernels", PROGRAM, folder]
-        command += LAUNCHES[size, name]
+        command += LAUNCHES[size]
         result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
         return folder, result
 
@@ -67,20 +68,20 @@ def launch(tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    ("size", "name", "case"),
-    [(*key, case) for key, cases in LAUNCHES.items() for case in cases if case != WRONG],
+    ("size", "case"),
+    [(size, case) for size, cases in LAUNCHES.items() for case in cases if case != WRONG],
 )
-def test_over_nccl(launch, size, name, case):
-    folder, result = launch(size, name)
+def test_over_nccl(launch, size, case):
+    folder, result = launch(size)
 
     assert len(list(folder.glob(f"{case}.*.passed"))) == size, result.stderr
-    if case == LAUNCHES[size, name][-1]:
+    if case == LAUNCHES[size][-1]:
         assert result.returncode == 0, result.stderr
         assert "destroy_process_group() was not called" not in result.stderr
 
 
 def test_a_wrong_torch_program_is_aborted(launch):
-    _, result = launch(2, "all")
+    _, result = launch(2)
 
     assert result.returncode != 0
     assert "ncclAllReduce(count=2, dtype=float32, op=sum) on rank 1" in result.stderr

@@ -39,7 +39,7 @@ def two_gpu_nodes():
     from stand_in import kernels
 
     os.environ.update(MPIR_CVAR_NUM_CLIQUES="2", MPIR_CVAR_CLIQUES_BY_BLOCK="1")
-    os.environ["GROUP_RANK"] = str(RANK // 2)
+    os.environ["GROUP_RANK"] = str(RANK)
     kernels.everywhere()
 
 
