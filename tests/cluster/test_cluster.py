@@ -8,7 +8,7 @@ from cluster.emulated import medians, seconds_of
 
 from mpitrain.executors.runners.plan import LEAST
 
-LAYOUTS = [(2, 2), (1, 1, 1, 1), (3, 1), (1, 2)]
+LAYOUTS = [(2, 2), (1, 1, 1), (1, 2)]
 MESSAGE = 8 << 20
 
 

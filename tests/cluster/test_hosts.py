@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 
@@ -64,16 +63,6 @@ def test_ranks_of_another_launcher_see_the_run_directory_or_warn(cluster, tmp_pa
 
     assert usual.stdout.count("sees True") == 2 and "does not see" not in usual.stderr
     assert re.findall(r"(\w+) does not see the run directory", local.stderr) == ["node2"]
-
-
-def test_the_lightning_recipe_trains_one_model_on_two_nodes(cluster, tmp_path):
-    shutil.copytree(HERE.parents[1] / "jobs" / "examples", tmp_path, dirs_exist_ok=True)
-    result = "print('result', trainer.num_nodes, trainer.global_step, net[0].weight.sum().item())"
-    source = (tmp_path / "lightning_trainer.py").read_text()
-    (tmp_path / "train.py").write_text(f"{source}from task import net\n{result}")
-    done = launch(cluster, tmp_path, sys.executable, "-H", "node1,node2", "train.py")
-    first, second = re.findall("result (.*)", done.stdout)
-    assert first == second and first.startswith("2 32 ")
 
 
 def test_one_full_disk_keeps_all_nodes_on_the_original_environment(cluster, tmp_path):

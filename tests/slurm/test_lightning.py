@@ -24,30 +24,25 @@ def assert_resumed_exactly(job, stops):
     assert (job.out / "resumed.bytes").read_bytes() == (job.out / "straight.bytes").read_bytes()
 
 
-def test_lightning_with_workers_survives_preemption_and_scancel(slurm, tmp_path):
+def test_lightning_with_workers_survives_a_warning_and_a_preemption(slurm, tmp_path):
     program = [str(HERE / "programs" / "lit_strategy.py"), "{run_dir}", "2", "2"]
     job = slurm.submit(tmp_path, 0, pace=0.5, program=program)
     job.until((job.out / "training.0").exists, "training")
-    slurm.run("srun", "--partition=urgent", "--nodes=3", "--exclusive", "true")
-    assert "outcome: requeue: preempted" in job.text() and " is saved in " in job.text(), job.text()
+    slurm.run("scancel", "--batch", "--signal=USR1", job.number)  # as before the time limit
     job.until((job.out / "training.1").exists, "training again")
-    slurm.run("scancel", job.number)
-    job.until_gone("CANCELLED")
-    assert job.outcome()[0] == "stop" and job.text().count(" is saved in ") == 2, job.text()
-    slurm.submit(tmp_path, 0, pace=0.5, program=program, run_dir=str(job.out)).wait("COMPLETED")
+    slurm.run("srun", "--partition=urgent", "--nodes=3", "--exclusive", "true")
+    job.wait("COMPLETED")
+    log = job.text()
+    assert "outcome: requeue: warned" in log and "outcome: requeue: preempted" in log, log
+    assert log.count(" is saved in ") == 2 and "auto-requeue signal" not in log, log
     assert_resumed_exactly(job, 2)
 
 
-@pytest.mark.parametrize(
-    "by, stops", [("warning", 1), pytest.param("clock", 2, marks=pytest.mark.rare)]
-)
-def test_lightning_with_the_strategy_survives_time_limits(slurm, tmp_path, by, stops):
+@pytest.mark.rare
+def test_lightning_with_the_strategy_survives_time_limits(slurm, tmp_path):
+    stops = 2
     program = [str(HERE / "programs" / "lit_strategy.py"), "{run_dir}", "2", str(stops)]
-    limit = {"minutes": 2, "warn_seconds": 0} if by == "clock" else {}
-    job = slurm.submit(tmp_path, 0, pace=0.5, program=program, **limit)
-    if by == "warning":
-        job.until((job.out / "training.0").exists, "training")
-        slurm.run("scancel", "--batch", "--signal=USR1", job.number)  # as before the time limit
+    job = slurm.submit(tmp_path, 0, pace=0.5, program=program, minutes=2, warn_seconds=0)
     job.until(lambda: job.text().count("outcome: requeue") >= stops, "the stops")
     slurm.run("scontrol", "update", f"JobId={job.number}", "TimeLimit=10")
     job.until_said("outcome: done")

@@ -40,7 +40,7 @@ def test_a_job_survives_a_time_limit_a_killed_rank_and_a_nan_batch(slurm, tmp_pa
 
 def test_under_plain_srun_a_run_has_a_directory_of_its_job(slurm, tmp_path):
     plugin = "pmix" if find_mpi().vendor == "Open MPI" else "pmi2"
-    words = "srun", f"--mpi={plugin}", "--nodes=3", "--time=5", sys.executable, PROGRAM, "--calm"
+    words = "srun", f"--mpi={plugin}", "--nodes=2", "--time=5", sys.executable, PROGRAM, "--calm"
     slurm.run(*words, cwd=tmp_path)
     assert_weights(tmp_path)
     assert len(list(tmp_path.glob("runs/slurm-*/metrics.jsonl"))) == 1

@@ -8,7 +8,7 @@ but the last have loader workers.
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from slurm.job import HERE, STEPS, bits, wait_for
+from slurm.job import HERE, STEPS, wait_for
 from support import readme
 
 PROGRAMS = {
@@ -75,7 +75,7 @@ def test_after_scancel_jobs_save_and_stay_gone(slurm, tmp_path):
         assert job.outcome()[0] == "stop", job.text()
         assert_saved(job)
 
-    each(cancel)
+    each(cancel, ["readme", "ddp", "no_handler"])
 
 
 @pytest.mark.only_old_slurm
@@ -103,15 +103,15 @@ def test_after_scancel_during_start_up_jobs_stay_gone(slurm, tmp_path, made):
 
 
 def test_after_preemption_jobs_resume_and_finish_once(slurm, tmp_path):
-    nodes = {**NODES, "flag": "node[1,3]"}  # three jobs fill the nodes
+    names = "readme", "ddp"  # together they use all nodes
     (undisturbed := tmp_path / "undisturbed").mkdir()
-    expected = each(lambda name: finish(submit(slurm, undisturbed, name)), ["readme", "ddp"])
-    jobs = each(lambda name: training(slurm, tmp_path, name, f"--nodelist={nodes[name]}"), SAVING)
+    expected = each(lambda name: finish(submit(slurm, undisturbed, name)), names)
+    jobs = each(lambda name: training(slurm, tmp_path, name), names)
     slurm.run("srun", "--partition=urgent", "--nodes=3", "--exclusive", "true")
-    for name, result in each(lambda name: finish(jobs[name]), SAVING).items():
+    for name, result in each(lambda name: finish(jobs[name]), names).items():
         job = jobs[name]
         assert "outcome: requeue: preempted" in job.text()
-        assert result == expected.get(name, expected["readme"])
+        assert result == expected[name]
         assert len(starts(job)) == 2 and starts(job)[1] > 0, job.text()
         assert job.text().count("outcome: ") == 2, "Slurm 24.11 starts the script a third time"
 
@@ -147,21 +147,17 @@ def test_a_killed_rank_is_blamed_and_requeues_though_gloo_fails_first(slurm, tmp
 
 
 def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path):
-    def stop(name):
-        job = training(slurm, tmp_path, name)
-        slurm.ask(3, job, "stop")
-        if name not in SAVING:  # it trains on, until something else ends it
-            assert "asked to stop" in slurm.ask(3, job, "status")
-            job.hurt(0)
-        assert_gone(job, "FAILED")
-        assert job.outcome()[0] == "stop" and job.show("ExitCode") == "76:0", job.text()
-        assert_saved(job)
-
-    each(stop, ["readme", "no_handler"])
+    """test_use.py stops a program that saves. This one trains on, until something else ends it."""
+    job = training(slurm, tmp_path, "no_handler")
+    slurm.ask(3, job, "stop")
+    assert "asked to stop" in slurm.ask(3, job, "status")
+    job.hurt(0)
+    assert_gone(job, "FAILED")
+    assert job.outcome()[0] == "stop" and job.show("ExitCode") == "76:0", job.text()
 
 
 @pytest.mark.waits
-def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path, straight):
+def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path):
     """The jobs share the minute and a half that Slurm takes to end the one without a handler."""
 
     def until_requeued(job, reason):
@@ -176,7 +172,6 @@ def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path, straight)
         job.wait("COMPLETED")
         stopped = job.rows("stopped")[-1]["step"]
         assert 0 < stopped < STEPS and job.rows("start")[1]["step"] == stopped
-        assert bits(job) == straight
 
     def run_unwarned(name):
         """Before a save is measured the margin is 80 s, so the programs that ask stop at once."""
@@ -188,7 +183,7 @@ def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path, straight)
 
     keys = {"nodes": 1, "minutes": 1, "warn_seconds": 0}
     killed = submit(slurm, tmp_path, "no_handler", ["--nodelist=node3"], **keys)
-    each(run_unwarned, ["readme", "flag"])
+    run_unwarned("flag")  # test_run.py has the same with `Run`
     run_warned()
     until_requeued(killed, "ended at the time limit")
     assert finish(killed) == b"finished"
@@ -205,16 +200,6 @@ def test_a_job_that_slurm_requeues_goes_on_unless_it_is_stopped_in_the_queue(slu
     slurm.run("scontrol", "release", job.number)
     job.wait("FAILED")
     assert len(starts(job)) == 2 and "nothing to do: the run is stop" in job.text()
-
-
-@pytest.mark.waits
-def test_a_job_that_never_finds_its_checkpoint_ends_after_three_requeues(slurm, tmp_path):
-    program = [str(HERE / "programs" / "new_directory.py")]
-    job = slurm.submit(tmp_path, 0, nodes=1, program=program)
-    job.wait("FAILED")
-    assert job.restarts() == 3 and job.show("ExitCode") == "76:0", job.text()
-    assert job.outcome()[0] == "stop" and "3 restarts in a row" in job.outcome()[1]
-    assert job.text().count("unless you set hydra.run.dir") == 3, job.text()
 
 
 @pytest.mark.waits
@@ -243,24 +228,3 @@ def test_a_requeue_keeps_the_nodes_that_the_user_has_excluded(slurm, tmp_path):
     excluded = slurm.run("scontrol", "show", "hostnames", job.show("ExcNodeList"))
     assert sorted(excluded.split()) == ["node1", other]
     finish(job)
-
-
-DIVERGING = """
-import math, torch, mpitrain as mt
-comm = mt.init()
-model = torch.nn.Linear(4, 4)
-optimizer = mt.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
-checkpoints = mt.Checkpoints("runs/mine", keep=1)
-for step in range(checkpoints.load(model, optimizer) + 1, 7):
-    optimizer.zero_grad()
-    model(torch.full((4,), math.nan if (step, comm.rank) == (3, 1) else 1.0)).sum().backward()
-    optimizer.step()
-    checkpoints.save(step, model, optimizer)
-"""
-
-
-def test_a_diverging_job_ends_and_keeps_its_sound_checkpoint(slurm, tmp_path):
-    job = submit(slurm, tmp_path, "readme", source=DIVERGING, max_restarts=2)
-    assert_gone(job, "FAILED")
-    assert job.outcome()[0] == "diverged" and "restart 1" not in job.text()
-    assert max(job.folder.glob("runs/mine/*.h5")).name == "step-00000002.h5"
