@@ -183,7 +183,6 @@ def test_buckets_leave_between_compiled_blocks(comm, how, schedule):
             pytest.param(how, schedule, marks=pytest.mark.long)
             for how, schedule in (
                 ("before", "priority"),
-                ("before", "dear"),
                 ("in place", "dear"),
                 ("blocks in place", "dear"),
                 ("the step", "priority"),

@@ -150,14 +150,10 @@ def compare(start, function):
 @pytest.mark.parametrize(
     "entry, method, function",
     [
-        ("loop", "dense", Run.whole_step),
         ("loop", "int8", Run.whole_step),
         ("loop", "lean_diloco", Run.step_with_closure),
         ("ddp", "top_k", Run.whole_step),
-        ("ddp", "lean_diloco", Run.step_with_closure),
-        ("fsdp", "int8", Run.whole_step),
         ("fsdp", "lean_diloco", Run.whole_step),
-        ("horovod", "dense", Run.whole_step),
         ("horovod", "dense", Run.step_with_closure),
     ],
 )

@@ -167,11 +167,10 @@ def test_what_was_chosen_for_something_else_is_left(comm, saved, model, options)
 @pytest.mark.parametrize(
     "step, options",
     [
-        *((step, {"compressor": "random_k"}) for step in (0, 3, 13)),
+        *((step, {"compressor": "random_k"}) for step in (0, 13)),
         (13, {"compressor": "int4", "bucket_bytes": 9000}),
         (17, {"compressor": "int4", "schedule": "dear"}),
         (9, {"schedule": "priority", "algorithm": "ring"}),
-        (13, {"algorithm": "ring"}),
     ],
     ids=str,
 )

@@ -36,7 +36,10 @@ def run(environ, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("command, variables", [(PYTHON, SRUN | PMI), ([*LAUNCH, "1"], {})])
+@pytest.mark.parametrize(
+    "command, variables",
+    [(PYTHON, SRUN | PMI | {"METHODS": "fork spawn"}), ([*LAUNCH, "1"], {"METHODS": "fork"})],
+)
 def test_children_of_a_rank_get_the_ranks_they_ask_for(run, command, variables):
     assert "spawned ok" in run(command, (PROGRAMS / "spawned.py").read_text(), **variables).stdout
 
@@ -93,9 +96,8 @@ def test_a_requested_rank_is_kept_or_refused(three_ranks):
     assert three_ranks("ranks") == ""
 
 
-@pytest.mark.parametrize("code", [0, 1])
-def test_gloo_needs_no_address_under_mpiexec_and_an_exception_ends_the_job(run, code):
-    run(
+def test_gloo_needs_no_address_under_mpiexec_and_an_exception_ends_the_job(run):
+    ended = run(
         [Path(sys.executable).with_name("mpiexec"), "-n", "2", *PYTHON],
         HEAD
         + """
@@ -103,17 +105,16 @@ assert "MASTER_ADDR" not in os.environ
 result = joined("gloo")
 from mpi4py import MPI
 assert result == ("gloo", MPI.COMM_WORLD.rank, 2)
-"""
-        + code
-        * """
-assert result[1] != 1
+MPI.COMM_WORLD.Barrier()
+assert result[1] != 1, f"{result[2]:g} ranks have joined"
 __import__("threading").Event().wait()
 """,
-        code,
+        1,
         OMPI_ALLOW_RUN_AS_ROOT="1",
         OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1",
         PRTE_MCA_rmaps_default_mapping_policy=":oversubscribe",
     )
+    assert "2 ranks have joined" in ended.stderr
 
 
 def test_gloo_does_not_rely_on_a_guessed_address(run):

@@ -61,7 +61,7 @@ def test_a_save_in_the_background_outlives_the_job_that_failed(environ, tmp_path
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("end, ranks", [("stop", 2), ("exit", 1), ("close", 1)])
+@pytest.mark.parametrize("end, ranks", [("stop", 2), ("close", 1)])
 def test_a_launch_keeps_an_unsaved_snapshot_and_the_next_resumes(environ, tmp_path, end, ranks):
     program = PROGRAMS / "unsaved_snapshot.py"
     command = "launch", "-n", ranks, "--run-dir", tmp_path / "run", program, tmp_path

@@ -23,14 +23,6 @@ def test_ranks_are_compared_and_one_of_them_tells(environ, tmp_path):
 
 
 @pytest.mark.long
-def test_a_directory_that_cannot_be_written_fails(environ):
-    told = mpitrain(*DOCTOR, "--directory", "/proc", environ=environ)
-    assert told.returncode == 1
-    assert "FAIL  directory" in told.stdout and "--directory" in told.stdout
-    assert told.stdout.count(" checks: ") == 1 and "\nfailed: directory" in told.stdout
-
-
-@pytest.mark.long
 def test_a_transport_that_hangs_crashes_or_is_wrong_does_not_stop_the_others(environ, tmp_path):
     program = Path(__file__).parent / "programs" / "doctor_with_faults.py"
     options = ("--json", "--directory", tmp_path, "--transport-timeout", 10)

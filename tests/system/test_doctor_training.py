@@ -56,6 +56,7 @@ def test_outside_ranks_it_starts_them(environ):
     done = mpitrain("doctor", "--train", "-n", 1, "--directory", "/proc", environ=environ, code=1)
 
     assert re.search(r"PASS +world +1 rank on", done.stdout)
+    assert "FAIL  directory" in done.stdout and "\nfailed: directory" in done.stdout
     assert done.stdout.count("'directory' has failed") == len(CHECKS)
     checks = len(re.findall("^(PASS|WARN|FAIL|SKIP) ", done.stdout, re.MULTILINE))
     assert done.stdout.split("\n\n")[-1].startswith(f"{checks} checks: ")

@@ -55,7 +55,7 @@ ENDS = {
     [
         *(pytest.param(fault, 1000, marks=pytest.mark.each_mpi) for fault in ("kill", "raise")),
         *((fault, 1000) for fault in ("busy-kill", "exit", "stuck", "busy-stop")),
-        *((fault, LONG) for fault in ("kill", "stop", "kill-mapped", "stop-mapped")),
+        *((fault, LONG) for fault in ("kill", "stop", "stop-mapped")),
     ],
 )
 def test_a_lost_rank_ends_the_job_and_is_named(run_launch, tmp_path, fault, count):

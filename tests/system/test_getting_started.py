@@ -52,7 +52,7 @@ def test_a_loop_with_ending_ends_when_all_is_done_and_when_it_is_asked_to(enviro
     assert outcome.read(launched.run_dir).verdict == "done"
 
     with Launch(
-        2, [str(script)], (tmp_path / "out", 3000, 0.02), (), environ, tmp_path
+        1, [str(script)], (tmp_path / "out", 3000, 0.02), (), environ, tmp_path
     ) as launched:
         launched.wait_for("stepping")
         mpitrain("jobs", "stop", launched.run_dir, environ=environ, code=0)

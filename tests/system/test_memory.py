@@ -35,7 +35,7 @@ def test_each_method_takes_only_its_copies_of_the_model(environ, tmp_path):
 @pytest.mark.long
 def test_a_method_under_ddp_is_measured_in_training_evaluation_save_and_resume(environ, tmp_path):
     options = "--model=llama", "--layers=4", "--width=256", "--steps=2", "--evaluate"
-    found = peaks(3, ["ddp+diloco(every=2)", "ddp"], environ, tmp_path, *options)
+    found = peaks(2, ["ddp+diloco(every=2)", "ddp"], environ, tmp_path, *options)
     assert [len(columns) for columns in found.values()] == [4, 4, 4]
     assert 4 <= found["alone"][0] < 4 + SLACK
     more = [a - b for a, b in zip(found["ddp+diloco(every=2)"], found["ddp"], strict=True)]

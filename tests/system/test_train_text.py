@@ -325,7 +325,7 @@ def test_a_checkpoint_that_does_not_fit_is_refused_in_one_line(stopped_run, opti
     _, out, _ = stopped_run
     step = rows(out, "stopped")[0]["step"]
     before = bits_saved(checkpoint(out, step))
-    process = ended(launched(*SMALL, f"--steps={step + 4}", f"--out={out}", option))
+    process = ended(launched(*SMALL, f"--steps={step + 4}", f"--out={out}", option, ranks=1))
     assert process.returncode != 0 and process.out == ""
     assert len(process.err.splitlines()) == 1 and said.format(step=step) in process.err
     assert bits_saved(checkpoint(out, step)) == before and not checkpoint(out, step + 4).exists()

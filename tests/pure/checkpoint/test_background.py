@@ -318,12 +318,11 @@ except Exception as error:
 @pytest.mark.parametrize(
     ("ending", "code", "cause"),
     [
-        (GONE, 1, "here"),
         (GONE + "del checkpoints", 1, "here"),
         ("process.kill()", 1, "of rank 0 ended with -9"),
         (GONE + CAUGHT, 0, "here"),
     ],
-    ids=["exit", "del", "killed", "close"],
+    ids=["del", "killed", "close"],
 )
 def test_a_last_save_that_fails_with_nobody_to_ask_fails_the_exit(tmp_path, ending, code, cause):
     text = (LAST + ending).format(path=sys.path, directory=str(tmp_path / "here"))

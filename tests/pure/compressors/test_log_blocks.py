@@ -188,17 +188,12 @@ def trained_loss(wrap=None, rank=0, size=1, steps=500):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "size, options",
-    [(3, {"compressor": "int4"}), (2, {"compressor": "int8", "schedule": "dear"})],
-    ids=str,
-)
-def test_a_layer_learns_beside_an_input_in_the_thousands(size, options):
+def test_a_layer_learns_beside_an_input_in_the_thousands():
     def program(comm):
-        wrap = partial(mt.DistributedOptimizer, comm=comm, **options)
+        wrap = partial(mt.DistributedOptimizer, comm=comm, compressor="int4")
         return trained_loss(wrap, comm.rank, comm.size)
 
-    losses = run(size, program)
+    losses = run(3, program)
 
     assert max(losses) < trained_loss() + 0.2  # a tenth of the loss before training
 

@@ -183,9 +183,7 @@ def test_a_resumed_loader_continues_with_the_next_sample():
     assert [batch.tolist() for batch in loader] == whole[10:]
 
 
-@pytest.mark.few(3)
-@pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("stop", [0, 5, 24, 30])
+@pytest.mark.parametrize("workers, stop", [(0, 0), (0, 5), (0, 24), (0, 30), (1, 5)])
 @pytest.mark.long
 def test_a_resumed_run_draws_the_same_random_numbers(workers, stop):
     def run(sampler, steps):

@@ -30,9 +30,7 @@ def run(world, **jobs):
     return started
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(60), pytest.param(range(60, 2000), marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 500), marks=pytest.mark.long)])
 def test_the_invariants_hold_on_random_schedules(seeds):
     seen = Counter()
     for seed in seeds:

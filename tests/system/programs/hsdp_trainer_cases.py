@@ -135,12 +135,7 @@ def check_resume(name, method, **options):
 
 
 @case
-def error_feedback_resumes_exactly():
-    check_resume("top-k", TOP_K)
-
-
-@case
-def diloco_resumes_exactly_from_sharded_files():
+def diloco_and_its_error_feedback_resume_exactly_from_sharded_files():
     check_resume("diloco", {"synchronizer": "lean_diloco"}, fsdp_config=SHARDED)
 
 

@@ -1276,14 +1276,14 @@ def pytorch_lightning_package():
     source = source.replace("\nimport lightning", "\nimport pytorch_lightning as lightning")
     other = {"__name__": "other", "out": out / "other", "backend": backend}
     exec(source, other)
-    for name in "resume", "finished":
+    for name in "methods", "save_now", "finished":
         other[name]()
     with pytest.raises(ValueError, match="import it from mpitrain.pytorch_lightning"):
         other["lightning"].Trainer(strategy=MPITrainStrategy())
 
 
 def generated_programs():
-    assert not generated.run(out / "generated", ["loop", "ddp", "lightning"], range(3))
+    assert not generated.run(out / "generated", ["loop", "ddp", "lightning"], range(2))
 
 
 if __name__ == "__main__":

@@ -33,7 +33,7 @@ def work(rank, ports, folder):
 
 
 if __name__ == "__main__":
-    for method in ("fork", "spawn"):
+    for method in os.environ["METHODS"].split():
         stores = [dist.TCPStore("127.0.0.1", 0, is_master=True) for _ in range(3)]
         with tempfile.TemporaryDirectory() as folder:
             mp.start_processes(

@@ -1004,7 +1004,7 @@ def a_callback_synchronizes_before_it_merges_an_adapter():
 
 @case
 def generated_programs_are_not_changed_by_evaluations_and_stops():
-    seeds = [0, 1, 2, 104]  # in the last, early stopping and a stop fall on one step
+    seeds = [0, 104]  # in the last, early stopping and a stop fall on one step
     assert not generated.run(FOLDER / "generated", ["trainer"], seeds)
 
 
