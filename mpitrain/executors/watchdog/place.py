@@ -14,6 +14,8 @@ from mpitrain.utils import memfile
 from mpitrain.utils.user_code import is_library
 
 _FRAME = re.compile(r'  File "(.*)", line (\d+) in (.*)')
+# faulthandler stops with this line at a C thread that is entering or leaving Python.
+_CUT_SHORT = "<freed thread state>\n"
 END = "the end of its program"
 SAVE_STATE = "accelerator.save_state()"
 # What a program calls, by the end of the file's path: as people write it.
@@ -49,7 +51,7 @@ class Place:
             faulthandler.dump_traceback(self._file)
             told = os.pread(self._file, os.lseek(self._file, 0, os.SEEK_CUR), 0)
         told, thread = told.decode(errors="replace"), threading.main_thread().ident
-        if not has_failed(told, thread):
+        if not (told.endswith(_CUT_SHORT) or has_failed(told, thread)):
             self._last = innermost(told, thread), called(told, thread)
         return self._last
 

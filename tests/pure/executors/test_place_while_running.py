@@ -1,10 +1,14 @@
 """The watchdog reads the main thread's stack while threads move between C and Python."""
 
+import faulthandler
+import os
 import shutil
 import subprocess
 import sys
 
 import pytest
+
+from mpitrain.executors.watchdog.place import Place
 
 LIBRARY = """
 #include <pthread.h>
@@ -19,6 +23,7 @@ import ctypes, os, sys, time
 from mpitrain.executors.watchdog.place import Place
 
 place, callback = Place(), ctypes.CFUNCTYPE(None)(lambda: None)
+place()
 ctypes.CDLL(sys.argv[1]).start(callback)
 end = time.monotonic() + 1
 while time.monotonic() < end:
@@ -54,3 +59,14 @@ def test_reading_the_stack_does_not_crash(tmp_path):
 
 def test_the_stack_is_read_while_a_function_returns_to_c():
     assert subprocess.run([sys.executable, "-c", RETURNS_TO_C], timeout=60).returncode == 0
+
+
+def test_the_last_place_stays_if_the_dump_ends_at_a_thread_that_exits(monkeypatch):
+    place = Place()
+    before = place()
+    monkeypatch.setattr(
+        faulthandler, "dump_traceback", lambda file: os.write(file, b"<freed thread state>\n")
+    )
+
+    assert place() == before and before[0]
+    place.close()
