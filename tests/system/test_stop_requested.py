@@ -15,6 +15,7 @@ from support import readme
 from mpitrain.cli.launcher import command
 from mpitrain.runtime.preemption import outcome
 
+pytestmark = pytest.mark.restarts
 LAUNCH = [*COMMAND, "launch", "-n", "2", "--run-dir", "run"]
 LOOP = readme.paced_low_level("optimizer.stop_requested")
 OWN_HANDLERS = """import signal

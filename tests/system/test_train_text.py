@@ -25,6 +25,7 @@ from mpitrain.runtime import records
 from mpitrain.runtime.preemption import outcome
 from mpitrain.shared_run.store import Store
 
+pytestmark = pytest.mark.restarts
 ROOT = Path(__file__).parents[2]
 JOB = ROOT / "jobs" / "train_text.py"
 PACED = ROOT / "tests" / "slurm" / "programs" / "paced.py"  # the same, PACE seconds a step
