@@ -19,7 +19,7 @@ from mpitrain.lightning import MPITrainStrategy, last_checkpoint
 out, nodes, count = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
 stops = [int(path.stem.partition("=")[2]) for path in out.glob("stopped-*.ckpt")]
 DATA = torch.randn(120, 128, generator=torch.Generator().manual_seed(1))
-PACE, EPOCHS = float(os.environ["PACE"]), 6  # far longer than the stopped starts take
+PACE, EPOCHS = float(os.environ["PACE"]), 12  # far longer than the stopped starts take
 
 
 class Module(lightning.LightningModule):
