@@ -94,7 +94,7 @@ def test_a_cut_link_of_twenty_seconds_is_waited_out(slurm, tmp_path, straight):
 
 
 @pytest.mark.only_old_slurm
-def test_a_preempted_job_saves_in_its_grace_time_and_goes_on_afterwards(slurm, tmp_path):
+def test_a_preempted_job_saves_in_its_grace_time_and_goes_on_afterwards(slurm, tmp_path, straight):
     """Slurm tells the ranks alone, by SIGTERM: the script hears of nothing."""
     job = slurm.submit(tmp_path, STEPS, pace=1.0)
     job.until(lambda: job.saved() >= 5, "a checkpoint")
@@ -103,7 +103,7 @@ def test_a_preempted_job_saves_in_its_grace_time_and_goes_on_afterwards(slurm, t
     job.wait("COMPLETED")
     stopped = job.rows("stopped")[0]["step"]
     assert f"outcome: requeue: preempted; saved after step {stopped}" in job.text()
-    assert resumed(job) == stopped
+    assert resumed(job) == stopped and bits(job) == straight
 
 
 def test_the_preflight_names_the_node_with_the_slow_link(slurm, tmp_path):

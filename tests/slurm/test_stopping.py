@@ -8,7 +8,7 @@ but the last have loader workers.
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from slurm.job import HERE, STEPS, wait_for
+from slurm.job import HERE, STEPS, bits, wait_for
 from support import readme
 
 PROGRAMS = {
@@ -29,7 +29,7 @@ def submit(slurm, folder, name, directives=(), source="", **keys):
     return slurm.submit(folder / name, 0, directives=directives, **keys)
 
 
-def each(action, names=PROGRAMS):
+def each(action, names):
     """Return {name: action(name)}, run side by side."""
     with ThreadPoolExecutor(len(names)) as pool:
         return dict(zip(names, pool.map(action, names), strict=True))
@@ -157,7 +157,7 @@ def test_jobs_stop_ends_jobs_for_good(slurm, tmp_path):
 
 
 @pytest.mark.waits
-def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path):
+def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path, straight):
     """The jobs share the minute and a half that Slurm takes to end the one without a handler."""
 
     def until_requeued(job, reason):
@@ -172,6 +172,7 @@ def test_warned_of_the_limit_or_not_jobs_are_requeued(slurm, tmp_path):
         job.wait("COMPLETED")
         stopped = job.rows("stopped")[-1]["step"]
         assert 0 < stopped < STEPS and job.rows("start")[1]["step"] == stopped
+        assert bits(job) == straight
 
     def run_unwarned(name):
         """Before a save is measured the margin is 80 s, so the programs that ask stop at once."""

@@ -1276,7 +1276,7 @@ def pytorch_lightning_package():
     source = source.replace("\nimport lightning", "\nimport pytorch_lightning as lightning")
     other = {"__name__": "other", "out": out / "other", "backend": backend}
     exec(source, other)
-    for name in "methods", "save_now", "finished":
+    for name in "resume", "finished":
         other[name]()
     with pytest.raises(ValueError, match="import it from mpitrain.pytorch_lightning"):
         other["lightning"].Trainer(strategy=MPITrainStrategy())
