@@ -10,6 +10,8 @@
  * an exchange lets go of Python's where ranks share cores. */
 #include "again.h"
 
+#include "exchange.h"
+
 #define DEFINE(name) PyObject *s_##name;
 MT_NAMES(DEFINE)
 
@@ -211,6 +213,75 @@ static PyObject *again_repeat(PyObject *module, PyObject *const *args, Py_ssize_
     return PyObject_CallFunctionObjArgs(args[1], args[2], x, args[4], args[5], args[6], what, NULL);
 }
 
+/* Return the table of equal blocks for the exchange of `again`, as bytes; NULL if the output has
+ * another length, or overlaps the input. Only an all-gather may have its input in its own block. */
+static PyObject *equal_blocks(Again *again, char *input, int64_t given, char *output, int64_t room)
+{
+    const struct mt_call *call = ((Entry *)again->held[ENTRY])->call;
+    int64_t size = call->slots->size, collective = call->exchange->collective;
+    int64_t block = call->exchange->count * call->exchange->itemsize / size;
+    int gathers = collective == MT_ALL_GATHER, reduces = collective == MT_REDUCE_SCATTER;
+    int overlaps = input < output + room && output < input + given;
+    if (room != (reduces ? block : size * block)) return NULL;
+    if (overlaps && !(gathers && input == output + call->slots->rank * block)) return NULL;
+    Py_ssize_t rows = MT_MISMATCH * size * (Py_ssize_t)sizeof(int64_t);
+    PyObject *made = PyBytes_FromStringAndSize(NULL, rows + (Py_ssize_t)sizeof(struct mt_mismatch));
+    if (!made) return NULL;
+    int64_t *table = (int64_t *)(void *)PyBytes_AsString(made);
+    for (int64_t j = 0; j < size; j++) {
+        table[MT_SOURCES * size + j] = (intptr_t)(input + (gathers ? 0 : j * block));
+        table[MT_TARGETS * size + j] = (intptr_t)(output + (reduces ? 0 : j * block));
+        table[MT_SENT * size + j] = table[MT_RECEIVED * size + j] = block;
+    }
+    *(struct mt_mismatch *)(table + MT_MISMATCH * size) = (struct mt_mismatch){0};
+    return made;
+}
+
+/* repeat_into(like, lane, x, output, key, algorithm, asynchronous): an exchange of equal blocks
+ * from `x` into `output`, like an earlier one; see out_of_place.py. Return (True or the Work, the
+ * table), or None if it is not to be done here. */
+static PyObject *again_repeat_into(PyObject *module, PyObject *const *args, Py_ssize_t n)
+{
+    PyObject *x = args[2], *output = args[3], *table = NULL, *result = NULL;
+    void *from, *to;
+    (void)module, (void)n;
+    int64_t given = mt_operand(x, &from), room = given < 0 ? -1 : mt_operand(output, &to);
+    PyObject *dtype = room < 0 ? NULL : get(x, s_dtype);
+    PyObject *other = dtype ? get(output, s_dtype) : NULL;
+    PyObject *again = other && other == dtype
+                          ? find_again(args[0], args[1], dtype, given, args[4], args[5]) : NULL;
+    Py_XDECREF(dtype);
+    Py_XDECREF(other);
+    if (again && Py_TYPE(again) == again_type)
+        table = equal_blocks((Again *)again, from, given, to, room);
+    PyObject *owner = table ? PyTuple_Pack(4, table, x, output, again) : NULL;
+    if (!owner) {
+        Py_XDECREF(table);
+        if (PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_Exception)) return NULL;
+        PyErr_Clear();
+        Py_RETURN_NONE;
+    }
+    void *address = PyBytes_AsString(table);
+    PyObject *done = args[6] == Py_True ? begun_on((Again *)again, address, owner, Py_None)
+                                        : done_to((Again *)again, address, owner);
+    if (done) result = done == Py_None ? Py_NewRef(done) : PyTuple_Pack(2, done, table);
+    Py_XDECREF(done);
+    Py_DECREF(owner);
+    Py_DECREF(table);
+    return result;
+}
+
+/* address(x): where `x` begins, or None; as the functions of `address_in` in spans.py. */
+static PyObject *again_address(PyObject *module, PyObject *x)
+{
+    void *address;
+    (void)module;
+    if (mt_operand(x, &address) >= 0) return PyLong_FromVoidPtr(address);
+    if (PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_Exception)) return NULL;
+    PyErr_Clear();
+    Py_RETURN_NONE;
+}
+
 /* ---- the module ------------------------------------------------------------------------------ */
 
 static PyMethodDef again_methods[] = {
@@ -219,7 +290,9 @@ static PyMethodDef again_methods[] = {
     {0}};
 static PyMethodDef functions[] = {
     {"repeat", (PyCFunction)(void *)again_repeat, METH_FASTCALL, NULL},
+    {"repeat_into", (PyCFunction)(void *)again_repeat_into, METH_FASTCALL, NULL},
     {"wait", (PyCFunction)(void *)mt_wait, METH_FASTCALL, NULL},
+    {"address", again_address, METH_O, NULL},
     {"know_tensors", mt_know_tensors, METH_O, NULL},
     {0}};
 static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, "again", NULL, -1, functions,

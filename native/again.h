@@ -73,7 +73,7 @@ PyObject *mt_wait(PyObject *module, PyObject *const *args, Py_ssize_t n);
  * an exception: it is not to be reduced in place, or only Python can say. It says what the
  * functions do that `address_in` of mpitrain/executors/runners/spans.py returns. */
 int64_t mt_operand(PyObject *x, void **address);
-/* know_tensors(type): let mt_operand look at tensors of this type, if they can be looked at. */
+/* know_tensors(type): let mt_operand look at tensors of this type, if it can; say whether. */
 PyObject *mt_know_tensors(PyObject *module, PyObject *type);
 
 #endif

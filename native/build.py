@@ -66,7 +66,8 @@ def build(output=OUTPUT, sanitize=False):
             ("bulk.c", "bulk", []), ("casts.c", "casts", []), ("blocks.c", "blocks", []),
             ("select.c", "select", []), ("sparse.c", "sparse", []), ("gate.c", "gate", []),
             ("exit_status.c", "exit_status", []), ("sweeps.c", "sweeps", []),
-            ("samples.c", "samples", []),
+            ("samples.c", "samples", []), ("all_to_all.c", "all_to_all", []),
+            ("single_copy.c", "single_copy", []),
             ("choose.c", "choose", ["-DMT_X86"] if x86 else []),
             ("folds.c", "plain", ["-DMT_VARIANT=plain"])]
     if x86:

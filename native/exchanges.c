@@ -1,21 +1,7 @@
 /* The steps of the exchanges through shared slots: how chunks move. slots.c says when, and why. */
 #include "exchange.h"
 
-/* ---- copies and folds ---------------------------------------------------------------------- */
-
-void mt_copy(void *target, const void *source, int64_t nbytes); /* bulk.c: past the cache */
-
-static void copy(const struct exchange *x, void *target, const void *source, int64_t nbytes)
-{
-    x->run.engine->folds->copy(target, source, nbytes);
-}
-
-/* Copy into lines that another processor reads. far: whether it is, see distance.h. */
-static void copy_lines(const struct exchange *x, int64_t far, void *to, const void *from,
-                       int64_t nbytes)
-{
-    (far ? mt_copy : x->run.engine->folds->copy)(to, from, nbytes);
-}
+/* ---- folds --------------------------------------------------------------------------------- */
 
 /* Whether the sum itself scales the terms of a 16-bit mean. */
 static int fused(const struct exchange *x)
@@ -173,18 +159,10 @@ int mt_brief_all_reduce_step(struct exchange *x)
 
 /* ---- reduce-scatter, all-gather, broadcast --------------------------------------------------- */
 
-int64_t mt_chunk_of(const struct exchange *x, int64_t rank, int64_t *at)
+/* Bytes of the strip of `rank`'s chunk that is under way, if strips have `width` bytes. */
+static int64_t strip_of(const struct exchange *x, int64_t rank, int64_t width)
 {
-    const int64_t *bounds = x->what->bounds;
-    *at = bounds[rank] * x->what->itemsize;
-    return (bounds[rank + 1] - bounds[rank]) * x->what->itemsize;
-}
-
-/* The k-th strip of `width` bytes of `rank`'s chunk: its bytes, from *at on. */
-static int64_t strip_of(const struct exchange *x, int64_t rank, int64_t width, int64_t *at)
-{
-    int64_t length = mt_chunk_of(x, rank, at) - x->k * width;
-    *at += x->k * width;
+    int64_t length = chunk_nbytes(x, rank) - x->k * width;
     return length < 0 ? 0 : least(width, length);
 }
 
@@ -192,42 +170,29 @@ int mt_reduce_scatter_step(struct exchange *x)
 {
     struct mt_slots *s = x->slots;
     uint64_t k = s->seen + (uint64_t)x->k;
-    int64_t width = s->chunk / s->size / LINE * LINE, at;
-    if (x->k == x->chunks) {
-        x->k++;
-        return 1;
-    }
+    int64_t width = strip_width(s), at = x->k * width;
+    int64_t own = strip_of(x, s->rank, width);
+    char *target = target_of(x, s->rank) + at;
     if (x->phase == GIVE) {
         for (int64_t j = 0; j < s->size; j++) {
-            int64_t length = strip_of(x, j, width, &at);
+            int64_t length = strip_of(x, j, width);
             char *slot = give(s, s->rank, k) + j * width;
             if (j == s->rank) continue;
             int rereads = x->what->prescale && !fused(x);
-            copy_lines(x, s->peers[j].distance.far && !rereads, slot, x->run.buffer + at, length);
+            copy_lines(x, s->peers[j].distance.far && !rereads, slot, source_of(x, j) + at, length);
             scale(x, slot, length);
         }
         publish(x, &s->heads[s->rank].given, k + 1);
+        copy(x, target, source_of(x, s->rank) + at, own);
+        scale(x, target, own);
         x->phase = FOLD;
-        x->peer = 0;
     }
     for (; x->peer < s->size; x->peer++)
         if (!given(x, &s->heads[x->peer].given, k + 1)) return 0;
-    int64_t length = strip_of(x, s->rank, width, &at);
-    char *target = x->what->output ? x->what->output + x->k * width : x->run.buffer + at;
-    if (x->what->output) copy(x, target, x->run.buffer + at, length);
-    scale(x, target, length);
     for (int64_t j = 0; j < s->size; j++)
         x->run.sources[j] = j == s->rank ? target : give(s, j, k) + s->rank * width;
-    if (length) fold(x, s->rank, target, length);
-    x->phase = GIVE;
-    x->peer = 0;
-    x->k++;
-    return 1;
-}
-
-void mt_gather_copy(const struct exchange *x, int64_t at, const char *source, int64_t nbytes)
-{
-    copy_lines(x, x->what->count * x->what->itemsize >= LARGE, x->run.buffer + at, source, nbytes);
+    if (own) fold(x, s->rank, target, own);
+    return next_chunk(x);
 }
 
 /* Everybody gives its chunk, and takes the others'; in a broadcast the root's chunk is all. */
@@ -235,26 +200,18 @@ int mt_gather_step(struct exchange *x)
 {
     struct mt_slots *s = x->slots;
     uint64_t k = s->seen + (uint64_t)x->k;
-    int64_t at;
-    if (x->k == x->chunks) {
-        x->k++;
-        return 1;
-    }
+    int64_t at = x->k * s->chunk;
+    const char *own = source_of(x, s->rank) + at;
     if (x->phase == GIVE) {
-        int64_t length = strip_of(x, s->rank, s->chunk, &at);
-        copy_lines(x, s->n_far, give(s, s->rank, k), x->run.buffer + at, length);
+        copy_lines(x, s->n_far, give(s, s->rank, k), own, strip_of(x, s->rank, s->chunk));
         publish(x, &s->heads[s->rank].given, k + 1);
         x->phase = TAKE;
-        x->peer = 1;
     }
     for (; x->peer < s->size; x->peer++) {
         int64_t j = (s->rank + x->peer) % s->size;
-        int64_t length = strip_of(x, j, s->chunk, &at);
         if (!given(x, &s->heads[j].given, k + 1)) return 0;
-        mt_gather_copy(x, at, give(s, j, k), length);
+        copy_result(x, target_of(x, j) + at, j == s->rank ? own : give(s, j, k),
+                       strip_of(x, j, s->chunk));
     }
-    x->phase = GIVE;
-    x->peer = 0;
-    x->k++;
-    return 1;
+    return next_chunk(x);
 }

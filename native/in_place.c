@@ -13,39 +13,14 @@
  * ordinary memory knows that at once, so it does not wait. Both ways give the same bits.
  *
  * The exception is a large all-gather of two ranks, in which the slots double the bytes copied.
- * There the kernel copies from the peer's ordinary memory (CMA), unless ptrace is restricted. */
+ * There the kernel copies from the peer's ordinary memory: see single_copy.c. */
 #include "exchange.h"
 
 #include <errno.h>
 #include <stdio.h>
 #include <string.h>
-#include <sys/uio.h>
 
 #define PIECE (1 << 20) /* bytes of all buffers that one step handles; then other runs advance */
-#define READ (4 << 20) /* the same for a single copy */
-#define SINGLE_COPY (64 << 10) /* bytes from which an all-gather is worth system calls */
-
-int mt_single_copy = 1;
-
-static void enter(struct exchange *x, enum stage stage)
-{
-    struct mt_slots *s = x->slots;
-    x->stage = stage;
-    x->peer = 0;
-    atomic_store_explicit(&s->heads[s->rank].offer.stage, s->offers * STAGES + stage,
-                          memory_order_release);
-}
-
-/* Return whether all ranks have reached this rank's stage; if not, x->peer has not. */
-static int all_entered(struct exchange *x)
-{
-    struct mt_slots *s = x->slots;
-    for (; x->peer < s->size; x->peer++)
-        if (atomic_load_explicit(&s->heads[x->peer].offer.stage, memory_order_acquire)
-            < s->offers * STAGES + x->stage)
-            return 0;
-    return 1;
-}
 
 /* ---- a rank's share -------------------------------------------------------------------------- */
 
@@ -77,13 +52,15 @@ static int do_piece(struct exchange *x)
         left = part_at(s, nbytes, s->rank + 1) - at;
         all_reduce(x, at, at + least(width, left));
     } else if (x->what->collective == MT_REDUCE_SCATTER) {
-        left = mt_chunk_of(x, s->rank, &at) - done;
+        at = target_of(x, s->rank) - x->run.buffer;
+        left = chunk_nbytes(x, s->rank) - done;
         mt_reduce(x, s->rank, at + done, at + done + least(width, left));
     } else {
         for (int64_t i = 1; i < s->size; i++) {
-            int64_t j = (s->rank + i) % s->size, length = mt_chunk_of(x, j, &at) - done;
+            int64_t j = (s->rank + i) % s->size, length = chunk_nbytes(x, j) - done;
             if (length <= 0) continue;
-            mt_gather_copy(x, at + done, s->peers[j].buffer + at + done, least(width, length));
+            at = target_of(x, j) - x->run.buffer + done;
+            copy_result(x, x->run.buffer + at, s->peers[j].buffer + at, least(width, length));
             if (length > left) left = length;
         }
     }
@@ -139,54 +116,21 @@ void mt_slots_abandon(struct mt_slots *s)
         mt_region_detach(s->exposed, s->exposed_nbytes);
 }
 
-static int use_slots(struct exchange *x)
-{
-    x->step = x->slots_step;
-    x->peer = 0;
-    return x->step(x);
-}
-
-static int finish(struct exchange *x)
-{
-    x->slots->in_place++;
-    x->chunks = 0; /* none went through the slots */
-    x->k = 1;
-    return 1;
-}
-
 static int suits_single_copy(const struct exchange *x)
 {
     return x->what->collective == MT_ALL_GATHER && x->slots->size == 2
-           && x->what->count * x->what->itemsize >= SINGLE_COPY && !x->slots->no_single_copy;
+           && x->nbytes >= SINGLE_COPY && !x->slots->no_single_copy;
 }
 
-/* Copy `nbytes` at offset `at` of the peer's buffer to this rank's; return whether that worked. */
-static int read_peer(struct exchange *x, struct rank_head *peer, int64_t at, int64_t nbytes)
-{
-#ifdef __linux__
-    struct iovec to = {x->run.buffer + at, nbytes}, from = {peer->offer.address + at, nbytes};
-    return process_vm_readv((pid_t)peer->process.value, &to, 1, &from, 1, 0) == nbytes;
-#else
-    (void)x, (void)peer, (void)at, (void)nbytes;
-    return 0;
-#endif
-}
-
-static int single_copy_step(struct exchange *x)
+static int gather_by_single_copy(struct exchange *x)
 {
     struct mt_slots *s = x->slots;
-    struct rank_head *own = s->heads + s->rank, *peer = s->heads + 1 - s->rank;
-    if (x->stage == OFFERED) {
-        int64_t done = x->piece++ * READ, at, left = mt_chunk_of(x, 1 - s->rank, &at) - done;
-        int copied = mt_single_copy && read_peer(x, peer, at + done, least(READ, left));
-        atomic_thread_fence(memory_order_acquire);
-        if (!copied || peer->offer.withdrawn) own->offer.cannot_read = 1;
-        if (own->offer.cannot_read || left <= READ) enter(x, FINISHED);
-        return 1;
+    for (int64_t j = 0; j < s->size; j++) {
+        s->peers[j].buffer = s->heads[j].offer.address;
+        s->peers[j].nbytes = chunk_nbytes(x, j);
     }
-    if (!all_entered(x)) return 0;
-    s->no_single_copy = own->offer.cannot_read || peer->offer.cannot_read;
-    return s->no_single_copy ? use_slots(x) : finish(x);
+    mt_begin_single_copy(x);
+    return x->step(x);
 }
 
 int mt_in_place_step(struct exchange *x)
@@ -196,11 +140,11 @@ int mt_in_place_step(struct exchange *x)
     if (x->stage == STARTED) {
         if (s->map_error) return use_slots(x);
         s->exposed = x->run.buffer;
-        s->exposed_nbytes = x->what->count * x->what->itemsize;
-        own->location = mt_region_locate(s->exposed, s->exposed_nbytes);
-        if (x->what->output) own->location.nbytes = 0; /* no rank may write to an input */
+        s->exposed_nbytes = x->nbytes;
+        own->location.nbytes = 0; /* a short exchange must not wait here: see Exchange.rests */
+        if (!x->table && x->nbytes > SHORT) own->location = mt_region_locate(s->exposed, x->nbytes);
         own->call = x->call;
-        own->address = x->run.buffer;
+        if (suits_single_copy(x)) own->address = source_of(x, s->rank);
         s->offers++;
         enter(x, OFFERED);
         if (!own->location.nbytes && !suits_single_copy(x)) return use_slots(x);
@@ -210,8 +154,7 @@ int mt_in_place_step(struct exchange *x)
         if (!all_offer_regions(x)) {
             if (!suits_single_copy(x) || s->heads[1 - s->rank].offer.call != x->call)
                 return use_slots(x);
-            x->step = single_copy_step;
-            return x->step(x);
+            return gather_by_single_copy(x);
         }
         if (!change_access(s, CLOSED, OPEN)) return 0;
         own->error = map_buffers(x);
@@ -223,5 +166,5 @@ int mt_in_place_step(struct exchange *x)
         if (!do_piece(x)) enter(x, FINISHED);
         return 1;
     }
-    return all_entered(x) && change_access(s, OPEN, CLOSED) && finish(x);
+    return all_entered(x) && change_access(s, OPEN, CLOSED) && skip_slots(x);
 }

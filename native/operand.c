@@ -26,7 +26,7 @@ static const Exchange *exchange;
 PyObject *mt_know_tensors(PyObject *module, PyObject *type)
 {
     (void)module;
-    if (type == tensor_type) Py_RETURN_NONE;
+    if (type == tensor_type) Py_RETURN_TRUE;
     PyObject *capsule = PyObject_GetAttrString(type, "__dlpack_c_exchange_api__");
     const Exchange *found = capsule ? PyCapsule_GetPointer(capsule, "dlpack_exchange_api") : NULL;
     Py_XDECREF(capsule); /* the table is torch's, and stays */
@@ -37,7 +37,7 @@ PyObject *mt_know_tensors(PyObject *module, PyObject *type)
         tensor_type = type;
         exchange = found;
     }
-    Py_RETURN_NONE;
+    return PyBool_FromLong(type == tensor_type);
 }
 
 /* Return zero if the tensor's storage was freed: its address is then only its offset. An address

@@ -35,7 +35,7 @@ struct run {
     char *buffer, *scratch;
     union handle comm;
     int tag;
-    int brief;                  /* whether it ends in one step once all ranks are there */
+    int brief;                  /* whether it is short: it ends soon once all ranks are there */
     int64_t n, left, first;     /* messages of the round; not ended; the first that has not */
     int64_t folded;             /* folds of the round that have run */
     char *requests;             /* most_messages of them, and as many of each of the next three */

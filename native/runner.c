@@ -10,6 +10,7 @@
 #define MOMENT 20e-6 /* seconds: more than a short exchange takes where its peer is there */
 #define BYTE_TIME 4e-10 /* seconds more for each byte of an exchange, */
 #define MEDIUM (1 << 20) /* up to so many */
+#define LAG 50e-6 /* seconds that the start of an asynchronous exchange waits for a peer */
 #define PREEMPTED 50 /* times the shortest poll that copies: in a longer one others had the core */
 
 typedef int post_narrow(void *, int, int, int, int, int, void *);
@@ -254,7 +255,7 @@ int64_t mt_advance(struct mt_engine *engine, double seconds, double spin)
 static int poll_untimed(struct run *run)
 {
     for (int i = 0; i < UNTIMED_POLLS; i++) {
-        if (run->advance(run)) return 1;
+        if (run->advance(run) && run->seen.state != MT_ACTIVE) return 1;
         mt_pause(&run->engine->sleep, 0);
     }
     return 0;
@@ -283,30 +284,50 @@ static struct mt_run *start(const struct mt_call *call)
     return mt_slots_start(call->engine, call->slots, call->exchange, call->buffer);
 }
 
-static struct mt_run *advance(struct mt_call *call, double seconds, double spin)
+static int has_failed(const struct mt_call *call)
 {
-    if (call->left && call->left->state == MT_FAILED) return call->left;
-    return call->left = finish(call->engine, start(call), seconds, spin);
+    return call->left && call->left->state == MT_FAILED;
 }
 
 struct mt_run *mt_again(struct mt_call *call)
 {
-    return advance(call, call->seconds, call->spin);
+    if (has_failed(call)) return call->left;
+    return call->left = finish(call->engine, start(call), call->seconds, call->spin);
+}
+
+/* Start the call, unless it has begun. Return the bytes of an exchange that is neither short nor
+ * long, among ranks with cores of their own; else 0. */
+static int64_t start_medium(struct mt_call *call)
+{
+    call->left = start(call);
+    if (!call->left || !call->exchange || !(call->engine->sleep.polite > 0)) return 0;
+    int64_t nbytes = ((struct exchange *)call->left)->nbytes;
+    return nbytes > SHORT && nbytes <= MEDIUM ? nbytes : 0;
 }
 
 struct mt_run *mt_begin(struct mt_call *call)
 {
-    return advance(call, 0, 0);
+    if (has_failed(call)) return call->left;
+    /* Handing a medium exchange to another thread takes about as long as doing it. So go on for as
+     * long as the peers keep up. */
+    if (start_medium(call)) {
+        struct run *run = (struct run *)call->left;
+        for (double moved = mt_clock(); run->seen.state == MT_ACTIVE;)
+            if (run->advance(run))
+                moved = mt_clock();
+            else if (mt_clock() - moved > LAG)
+                break;
+    }
+    return call->left = finish(call->engine, call->left, 0, 0);
 }
 
 struct mt_run *mt_briefly(struct mt_call *call)
 {
+    if (has_failed(call)) return call->left;
     /* Going on in Python takes microseconds, in which the other ranks wait too. But the caller
      * holds the engine's lock, so stay only for an exchange that should end soon. */
-    int64_t nbytes = call->exchange ? call->exchange->count * call->exchange->itemsize : 0;
-    int medium = nbytes > SHORT && nbytes <= MEDIUM && call->engine->sleep.polite > 0;
-    double seconds = MOMENT + (medium ? BYTE_TIME * (double)nbytes : 0);
-    return advance(call, seconds, seconds);
+    double seconds = MOMENT + BYTE_TIME * (double)start_medium(call);
+    return call->left = finish(call->engine, call->left, seconds, seconds);
 }
 
 void mt_wake(struct mt_engine *engine)

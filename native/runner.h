@@ -10,7 +10,7 @@
 #include <stdatomic.h>
 #include <stdint.h>
 
-#define MT_ABI 15 /* raised whenever a struct or a function below changes; native.py checks it */
+#define MT_ABI 16 /* raised whenever a struct or a function below changes; native.py checks it */
 
 typedef void mt_function(void);
 

@@ -76,9 +76,10 @@ static int advance(struct run *run)
         return run->seen.state != MT_ACTIVE;
     }
     x->checked = 0;
-    if (x->step == mt_reduce_scatter_step || x->step == mt_gather_step
-        || (x->step == mt_all_reduce_step && s->size > 2))
-        measure(s);
+    int streams = x->step == mt_reduce_scatter_step || x->step == mt_gather_step
+                  || x->step == mt_all_to_all_strips_step
+                  || (x->step == mt_all_reduce_step && s->size > 2);
+    if (streams && !run->brief) measure(s);
     atomic_store_explicit(&run->seen.round, x->k, memory_order_relaxed);
     if (x->k > x->chunks) {
         s->seen += (uint64_t)x->chunks;
@@ -98,6 +99,7 @@ static uint64_t mixed(uint64_t value, const int64_t *parts, int64_t n)
 /* Return a digest of what all `size` ranks of an exchange must have in common. */
 static uint64_t digest(const struct mt_exchange *what, int64_t size)
 {
+    if (what->collective == MT_ALL_TO_ALL) return MT_ALL_TO_ALL; /* its headers compare the rest */
     const int64_t parts[] = {what->collective, what->dtype, what->op, what->count, what->root,
                              what->prescale};
     uint64_t value = mixed(1469598103934665603u, parts, sizeof parts / sizeof *parts);
@@ -109,7 +111,16 @@ static void choose(struct exchange *x)
 {
     struct mt_slots *s = x->slots;
     const struct mt_exchange *what = x->what;
-    int64_t nbytes = what->count * what->itemsize, longest = 0, at;
+    int64_t nbytes = what->count * what->itemsize, longest = 0;
+    x->nbytes = nbytes;
+    x->touched = x->table ? nbytes + nbytes / s->size : nbytes;
+    if (what->collective == MT_ALL_TO_ALL) {
+        x->nbytes = 0;
+        for (int64_t j = 0; j < s->size; j++) x->nbytes += x->table[MT_RECEIVED * s->size + j];
+        x->touched = 2 * x->nbytes;
+        x->step = mt_all_to_all_step;
+        return;
+    }
     if (what->collective == MT_ALL_REDUCE) {
         int is_brief = nbytes <= SHORT && nbytes * s->size <= BRIEFS;
         x->step = is_brief ? mt_brief_all_reduce_step : mt_all_reduce_step;
@@ -117,13 +128,12 @@ static void choose(struct exchange *x)
         return;
     }
     for (int64_t j = 0; j < s->size; j++) {
-        int64_t length = mt_chunk_of(x, j, &at);
+        int64_t length = chunk_nbytes(x, j);
         if (length > longest) longest = length;
     }
-    int64_t width = what->collective == MT_REDUCE_SCATTER ? s->chunk / s->size / LINE * LINE
-                                                          : s->chunk;
+    int64_t width = what->collective == MT_REDUCE_SCATTER ? strip_width(s) : s->chunk;
     x->step = what->collective == MT_REDUCE_SCATTER ? mt_reduce_scatter_step : mt_gather_step;
-    x->chunks = (longest + width - 1) / width;
+    x->chunks = longest ? (longest + width - 1) / width : 1;
 }
 
 struct mt_run *mt_slots_start(struct mt_engine *engine, struct mt_slots *slots,
@@ -134,6 +144,7 @@ struct mt_run *mt_slots_start(struct mt_engine *engine, struct mt_slots *slots,
     struct exchange *x = (struct exchange *)run;
     x->slots = slots;
     x->what = exchange;
+    x->table = exchange->out_of_place ? buffer : NULL;
     x->ticket = slots->tickets++;
     x->call = digest(exchange, slots->size);
     choose(x);
@@ -142,9 +153,9 @@ struct mt_run *mt_slots_start(struct mt_engine *engine, struct mt_slots *slots,
         x->step = mt_in_place_step;
     }
     run->buffer = buffer;
-    run->brief = x->step == mt_brief_all_reduce_step;
+    run->brief = x->nbytes <= SHORT;
     run->advance = advance;
-    if (exchange->tree && run->brief) {
+    if (exchange->tree && x->step == mt_brief_all_reduce_step) {
         run->scratch = mt_scratch_take(&engine->scratch, slots->size * SHORT);
         if (!run->scratch) {
             free(run);
@@ -155,7 +166,8 @@ struct mt_run *mt_slots_start(struct mt_engine *engine, struct mt_slots *slots,
     return &run->seen;
 }
 
-struct mt_slots *mt_slots_open(void *memory, int64_t rank, int64_t size, int64_t chunk)
+struct mt_slots *mt_slots_open(void *memory, int64_t rank, int64_t size, int64_t chunk,
+                               int single_copy)
 {
     struct mt_slots *slots = calloc(1, sizeof *slots + (size_t)size * sizeof *slots->peers);
     if (!slots) return NULL;
@@ -166,6 +178,7 @@ struct mt_slots *mt_slots_open(void *memory, int64_t rank, int64_t size, int64_t
     slots->rank = rank;
     slots->size = size;
     slots->chunk = chunk;
+    slots->no_single_copy = !single_copy;
     slots->memory = mt_ticks_of_memory(&slots->heads[rank].line.value);
     atomic_store(&slots->heads[rank].process.value, (uint64_t)getpid());
     return slots;

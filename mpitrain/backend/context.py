@@ -8,13 +8,16 @@ import torch
 from mpi4py import MPI
 
 from mpitrain.backend.members import RankSet
-from mpitrain.backend.work import DONE, AsyncWork, Finish, as_torch, within_callback
-from mpitrain.errors import Error
+from mpitrain.backend.work import DONE, AsyncWork, Finish, within_callback
+from mpitrain.executors.engine import all_to_all
 from mpitrain.executors.engine.lane import Lane, Operation, Work
+from mpitrain.executors.engine.out_of_place import Blocks, with_chunks
 from mpitrain.executors.runners.library import Call
 from mpitrain.executors.runners.spans import span_of
 from mpitrain.utils import run_clock
 from mpitrain.utils.torch_compat import called_from_checkpoint
+
+Launched = Work | bool  # True if it has completed
 
 
 class Context:
@@ -46,9 +49,10 @@ class Context:
         seconds: float = opts.timeout.total_seconds()
         return seconds if seconds > 0 else self.seconds
 
-    def run(self, collective: str, x: torch.Tensor, op: str | None) -> None:
-        """Run a blocking collective on the fast path."""
-        self.caller.run(self.channel, collective, span_of(x, collective), op, "auto")
+    def repeat(self, opts: Any, x: torch.Tensor, key: object) -> AsyncWork | None:
+        """Launch a collective like an earlier one, or return None: see `Caller.repeat`."""
+        work = self.caller.repeat(self.channel, x, key, "auto", not self._blocks(opts))
+        return DONE if work is True else work and self.wrap(opts, work, [x])
 
     def start(
         self,
@@ -58,20 +62,40 @@ class Context:
         op: str | None = None,
         root: int = 0,
         bounds: tuple[int, ...] | None = None,
-    ) -> Work:
+    ) -> Launched:
         """Launch a collective in place. A synchronous one completes here, which is faster."""
         channel, span = self.channel, span_of(x, collective)
-        call = self.caller.call_of(channel, collective, span, op, "auto", root, bounds)
-        return self.caller.launch(channel, call, span, None, blocking=self._blocks(opts))
+        if not self._blocks(opts):
+            options = {"root": root, "bounds": bounds}
+            return self.caller.start(channel, collective, span, op, "auto", **options)
+        self.caller.run(channel, collective, span, op, "auto", root, bounds)
+        return True
 
-    def reduce_scatter_into(
+    def start_with_chunks(
+        self,
+        opts: Any,
+        collective: str,
+        own: torch.Tensor,
+        whole: torch.Tensor | list[torch.Tensor],
+        op: str | None = None,
+        bounds: tuple[int, ...] | None = None,
+    ) -> Launched:
+        """Launch a collective without copies, or return False: see `out_of_place.with_chunks`."""
+        channel, blocks = self.channel, self._blocks(opts)
+        return with_chunks(self.caller, channel, collective, own, whole, op, "auto", bounds, blocks)
+
+    def repeat_all_to_all(self, opts: Any, source: torch.Tensor, output: torch.Tensor) -> Launched:
+        return all_to_all.repeat(self.caller, self.channel, source, output, self._blocks(opts))
+
+    def start_all_to_all(self, opts: Any, source: Blocks, target: Blocks, equal: bool) -> Launched:
+        channel, blocks = self.channel, self._blocks(opts)
+        return all_to_all.start(self.caller, channel, source, target, None, blocks, equal=equal)
+
+    def reduce_scatter_on_gpu(
         self, opts: Any, output: torch.Tensor, flat: torch.Tensor, op: str
     ) -> Work | None:
-        """Launch a reduce-scatter that only reads `flat`, or return None if it needs a copy.
-
-        An asynchronous call needs one: as with gloo, the program may then reuse its input at once.
-        """
-        if opts.asyncOp or type(output) is not torch.Tensor or output.device != flat.device:
+        """Launch NCCL's reduce-scatter that only reads `flat`, or return None."""
+        if flat.is_cpu or type(output) is not torch.Tensor or output.device != flat.device:
             return None
         overlap = -output.nbytes < output.data_ptr() - flat.data_ptr() < flat.nbytes
         if overlap or not output.is_contiguous() or output.is_conj() or output.is_neg():
@@ -79,17 +103,17 @@ class Context:
         source, target = span_of(flat, "reduce_scatter"), span_of(output, "reduce_scatter")
         return self.caller.reduce_scatter_into(self.channel, source, target, op, self._blocks(opts))
 
-    def wrap(self, opts: Any, work: Work, tensors: list[Any], finish: Finish = None) -> AsyncWork:
+    def wrap(
+        self, opts: Any, work: Launched, tensors: list[Any], finish: Finish = None
+    ) -> AsyncWork:
         """Return `work` as torch's, or DONE: an AsyncWork costs more than a short operation."""
-        if opts.asyncOp or not work.ended:
-            seconds = self.timeout_of(opts)
-            if seconds is not None:  # it may exceed the engine's
-                work.awaited_until = run_clock.now() + seconds
-            return AsyncWork([work], tensors, finish, seconds)
-        try:
+        if isinstance(work, Work):
+            if opts.asyncOp or not work.ended:
+                seconds = self.timeout_of(opts)
+                if seconds is not None:  # it may exceed the engine's
+                    work.awaited_until = run_clock.now() + seconds
+                return AsyncWork([work], tensors, finish, seconds)
             work.wait()
-        except Error as error:
-            raise as_torch(error) from error
         if finish is not None:
             finish()
         return DONE
@@ -105,18 +129,14 @@ class Context:
     def start_mpi(
         self, opts: Any, label: str, post: Callable[[MPI.Comm], MPI.Request], keep: object
     ) -> Work:
-        """Launch a collective of the MPI library, and hold on to `keep` while it is in flight."""
+        """Launch a collective of the MPI library, and hold on to `keep` while it is in flight.
 
-        def operation(work: Work) -> Operation:
-            return Operation(work, call=lambda: Call(post(work.lane.comm)), keep=keep)
-
-        return self.submit(opts, label, operation)
-
-    def submit(self, opts: Any, label: str, operation: Callable[[Work], Operation]) -> Work:
-        """Launch operation(work). `label` must be the same on all ranks."""
+        `label` must be the same on all ranks.
+        """
         channel = self.channel
         work = Work(self._engine, channel, label)
-        (self._engine.run if self._blocks(opts) else self._engine.submit)(channel, operation(work))
+        operation = Operation(work, call=lambda: Call(post(channel.comm)), keep=keep)
+        (self._engine.run if self._blocks(opts) else self._engine.submit)(channel, operation)
         return work
 
     def _blocks(self, opts: Any) -> bool:

@@ -5,6 +5,7 @@ engine has no algorithm, the MPI library's collective is used, on host memory.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
@@ -18,9 +19,10 @@ from mpitrain.backend.host_staging import in_stream_order, receive_buffer, to_ho
 from mpitrain.backend.matching import in_order, start_check
 from mpitrain.backend.work import AsyncWork, Finish, combine_works
 from mpitrain.errors import UsageError
-from mpitrain.executors.engine.all_to_all import Direct, RankBlocks, beats_library
-from mpitrain.executors.engine.lane import Work
-from mpitrain.executors.runners.spans import check_one
+from mpitrain.executors.engine.all_to_all import uses_slots
+from mpitrain.executors.engine.out_of_place import Blocks, overlap
+from mpitrain.executors.runners.dtypes import DTYPES
+from mpitrain.executors.runners.spans import Span, check_one, empty_like, plain_span
 
 Tensors = Sequence[Tensor]
 Lists = Sequence[Tensors]
@@ -133,17 +135,16 @@ def _sparse_all_reduce(ctx: Context, x: Tensor, how: Reduction, opts: Any) -> As
     if how.op not in ("sum", "mean") or not how.plain:
         raise UsageError(f"{opts.reduceOp} of a sparse tensor: only SUM and AVG are supported")
     local = x.coalesce()
-    timeout = ctx.timeout_of(opts)
     nnz = torch.zeros(ctx.size, dtype=torch.int64)
     nnz[ctx.rank] = len(local.values())
-    ctx.start(opts, "all_reduce", nnz, "sum").wait(timeout)
+    ctx.wrap(opts, ctx.start(opts, "all_reduce", nnz, "sum"), []).wait()
     ends = [0, *nnz.cumsum(0).tolist()]
 
     def gather_rows(rows: Tensor) -> Tensor:
         gathered = rows.new_empty((ends[-1], *rows.shape[1:]))
         gathered[ends[ctx.rank] : ends[ctx.rank + 1]] = rows
         bounds = tuple(end * rows.shape[1:].numel() for end in ends)
-        ctx.start(opts, "all_gather", gathered, bounds=bounds).wait(timeout)
+        ctx.wrap(opts, ctx.start(opts, "all_gather", gathered, bounds=bounds), []).wait()
         return gathered
 
     indices = gather_rows(local.indices().t()).t()
@@ -170,7 +171,7 @@ def reduce_scatter_single(ctx: Context, output: Tensor, source: Tensor, opts: An
             f"reduce_scatter: the input has {_describe(source)}; for an output of "
             f"{_describe(output)} on {ctx.size} ranks it must have {output.numel() * ctx.size}"
         )
-    return _reduce_scatter(ctx, output, _flat_input("reduce_scatter", source), None, opts)
+    return reduce_scatter_chunks(ctx, output, source, None, opts)
 
 
 def reduce_scatter(ctx: Context, outputs: Tensors, sources: Lists, opts: Any) -> AsyncWork:
@@ -179,8 +180,7 @@ def reduce_scatter(ctx: Context, outputs: Tensors, sources: Lists, opts: Any) ->
     if chunks[ctx.rank].numel() != output.numel():
         sizes = f"{output.numel()} elements, and this rank's input {chunks[ctx.rank].numel()}"
         raise UsageError(f"reduce_scatter: the output has {sizes}")
-    flat = torch.cat([_flat_input("reduce_scatter", chunk) for chunk in chunks])
-    return _reduce_scatter(ctx, output, flat, bounds_of(chunks), opts)
+    return reduce_scatter_chunks(ctx, output, list(chunks), bounds_of(chunks), opts)
 
 
 def reduce_scatter_coalesced(
@@ -190,20 +190,35 @@ def reduce_scatter_coalesced(
     return combine_works(works, list(outputs))
 
 
-def _reduce_scatter(
-    ctx: Context, output: Tensor, flat: Tensor, bounds: Bounds | None, opts: Any
+def reduce_scatter_chunks(
+    ctx: Context, output: Tensor, source: Tensor | list[Tensor], bounds: Bounds | None, opts: Any
 ) -> AsyncWork:
-    """Without `bounds`, the chunks are equal and `flat` is the program's: it must not change."""
-    how = reduction(opts.reduceOp, flat.dtype, ctx.size)
+    """Reduce the chunks of `source`, which stays unchanged. Without `bounds` they are equal.
+
+    An asynchronous call works on a copy: as with gloo, the program may reuse its input at once.
+    """
+    how = reduction(opts.reduceOp, output.dtype, ctx.size)
+    if how.plain and not opts.asyncOp:
+        if work := ctx.start_with_chunks(opts, "reduce_scatter", output, source, how.op, bounds):
+            return ctx.wrap(opts, work, [output])
+    if isinstance(source, list):
+        flat = torch.cat([_flat_input("reduce_scatter", chunk) for chunk in source])
+        how = reduction(opts.reduceOp, flat.dtype, ctx.size)
+    else:
+        flat = _flat_input("reduce_scatter", source)
     start = bounds[ctx.rank] if bounds else ctx.rank * output.numel()
     chunk = slice(start, start + output.numel())
     if how.op in BITWISE:
         return _bitwise_reduce(ctx, output, flat, chunk, how.op, opts)
+    if how.plain and not (bounds or opts.asyncOp):
+        if on_gpu := ctx.reduce_scatter_on_gpu(opts, output, flat, how.op):
+            return ctx.wrap(opts, on_gpu, [output])
     operand = how.operand(flat)
-    if operand is flat and not bounds:
-        if how.plain and (work := ctx.reduce_scatter_into(opts, output, flat, how.op)):
+    if operand is flat and not isinstance(source, list):
+        operand = empty_like(flat, flat.shape).copy_(flat.detach())
+    if how.plain:
+        if work := ctx.start_with_chunks(opts, "reduce_scatter", output, operand, how.op, bounds):
             return ctx.wrap(opts, work, [output])
-        operand = flat.clone()
     work = ctx.start(opts, "reduce_scatter", operand, how.op, bounds=bounds)
     return ctx.wrap(opts, work, [output], lambda: how.store(operand[chunk], output))
 
@@ -219,13 +234,28 @@ def all_gather_single(ctx: Context, output: Tensor, source: Tensor, opts: Any) -
             f"all_gather: the output has {_describe(output)}; for an input of "
             f"{_describe(source)} on {ctx.size} ranks it must have {source.numel() * ctx.size}"
         )
+    return all_gather_chunks(ctx, output, source, None, opts)
+
+
+def all_gather_chunks(
+    ctx: Context, output: Tensor, source: Tensor, bounds: Bounds | None, opts: Any
+) -> AsyncWork:
+    """Fill the chunks of `output`. Without `bounds` they are equal.
+
+    An asynchronous call first copies `source` there, so the program may reuse it at once.
+    """
+    if not opts.asyncOp:
+        if work := ctx.start_with_chunks(opts, "all_gather", source, output, None, bounds):
+            return ctx.wrap(opts, work, [output])
     _check_storage("all_gather", output)
     source = _flat_input("all_gather", source)
     buffer, finish = _output_buffer(output)
-    own_chunk = buffer.view(ctx.size, -1)[ctx.rank] if source.numel() else source
+    start = bounds[ctx.rank] if bounds else ctx.rank * source.numel()
+    own_chunk = buffer.view(-1)[start : start + source.numel()]
     if own_chunk.data_ptr() != source.data_ptr():
         own_chunk.copy_(source)
-    return ctx.wrap(opts, ctx.start(opts, "all_gather", as_supported(buffer)), [output], finish)
+    work = ctx.start(opts, "all_gather", as_supported(buffer), bounds=bounds)
+    return ctx.wrap(opts, work, [output], finish)
 
 
 def all_gather(ctx: Context, outputs: Lists, sources: Tensors, opts: Any) -> AsyncWork:
@@ -238,7 +268,12 @@ def all_gather(ctx: Context, outputs: Lists, sources: Tensors, opts: Any) -> Asy
             f"output list {_describe(chunks[ctx.rank])}"
         )
     bounds = bounds_of(chunks)
-    flat = source.new_empty(bounds[-1])
+    own = source
+    if opts.asyncOp and plain_span(source):  # the program may reuse it at once
+        own = chunks[ctx.rank].detach().copy_(source.view_as(chunks[ctx.rank]))
+    if work := ctx.start_with_chunks(opts, "all_gather", own, list(chunks), None, bounds):
+        return ctx.wrap(opts, work, list(chunks))
+    flat = empty_like(source, (bounds[-1],))
     flat[bounds[ctx.rank] : bounds[ctx.rank + 1]] = _flat_input("all_gather", source)
     work = ctx.start(opts, "all_gather", as_supported(flat), bounds=bounds)
     return ctx.wrap(opts, work, list(chunks), lambda: copy_chunks(flat, bounds, chunks))
@@ -316,49 +351,77 @@ def all_to_all_single(
 ) -> AsyncWork:
     sent = row_bounds(ctx, source, in_splits, "input")
     received = row_bounds(ctx, output, out_splits, "output")
-    _check_storage("all_to_all", output)
-    buffer, finish = receive_buffer(output, "all_to_all")
-    flat = _flat_input("all_to_all", source).contiguous()
-    work, check = _all_to_all(ctx, buffer, flat, received, sent, opts)
-    return ctx.wrap(opts, work, [output], in_order(check, finish))
+    equal = sent is None and received is None
+    if equal and (work := ctx.repeat_all_to_all(opts, source, output)):
+        return ctx.wrap(opts, work, [output])
+    finish = None
+    if not (target := plain_span(output)):
+        _check_storage("all_to_all", output)
+        buffer, finish = receive_buffer(output, "all_to_all")
+        target = _bytes_span(buffer)
+    flat = plain_span(source)
+    if not flat or overlap((flat,), (target,)):
+        flat = _host_input(_flat_input("all_to_all", source), target)
+    blocks = Blocks.of_span(flat, ctx.size, sent), Blocks.of_span(target, ctx.size, received)
+    return _all_to_all(ctx, *blocks, source.dtype, [output], finish, opts, equal)
 
 
 def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> AsyncWork:
     check_list(ctx, outputs, "output")
     check_list(ctx, sources, "input")
-    bounds = bounds_of(outputs)
-    _check_storage("all_to_all", outputs[0])
-    buffer = torch.empty(bounds[-1], dtype=outputs[0].dtype, device="cpu")
-    finish = in_stream_order(outputs[0], "all_to_all", lambda: copy_chunks(buffer, bounds, outputs))
-    flat = torch.cat([_flat_input("all_to_all", source) for source in sources])
-    work, check = _all_to_all(ctx, buffer, flat, bounds, bounds_of(sources), opts)
-    return ctx.wrap(opts, work, list(outputs), in_order(check, finish))
+    scattered = uses_slots(ctx.caller, ctx.channel)  # only then may the blocks lie anywhere
+    finish = None
+    target = Blocks.of_tensors(outputs) if scattered else None
+    if target is None:
+        bounds = bounds_of(outputs)
+        _check_storage("all_to_all", outputs[0])
+        buffer = torch.empty(bounds[-1], dtype=outputs[0].dtype, device="cpu")
+        fill = partial(copy_chunks, buffer, bounds, outputs)
+        finish = in_stream_order(outputs[0], "all_to_all", fill)
+        target = Blocks.of_span(_bytes_span(buffer), ctx.size, bounds)
+    # The inputs of an asynchronous call are copied, so the program may reuse them at once.
+    source = Blocks.of_tensors(sources) if scattered and not opts.asyncOp else None
+    if source is None or overlap(source.spans, target.spans):
+        flat = torch.cat([_flat_input("all_to_all", x) for x in sources])
+        span = _bytes_span(to_host(flat, "all_to_all"))
+        source = Blocks.of_span(span, ctx.size, bounds_of(sources))
+    return _all_to_all(ctx, source, target, sources[0].dtype, list(outputs), finish, opts)
 
 
 def _all_to_all(
-    ctx: Context, output: Tensor, flat: Tensor, received: Bounds, sent: Bounds, opts: Any
-) -> tuple[Work, Finish]:
-    """`output` is contiguous host memory. Also return what completes the check of the sizes."""
-    own_sent, own_received = counts(sent)[ctx.rank], counts(received)[ctx.rank]
-    if own_sent != own_received or flat.element_size() != output.element_size():
+    ctx: Context,
+    source: Blocks,
+    target: Blocks,
+    dtype: torch.dtype,
+    outputs: list[Tensor],
+    finish: Finish,
+    opts: Any,
+    equal: bool = False,
+) -> AsyncWork:
+    itemsize, rank = source.dtype.itemsize, ctx.rank
+    if source.nbytes[rank] != target.nbytes[rank] or itemsize != target.dtype.itemsize:
+        own = [f"{x.nbytes[rank] // x.dtype.itemsize} of {x.dtype.name}" for x in (source, target)]
         raise UsageError(
-            f"all_to_all: rank {ctx.rank} sends itself {own_sent} of {dtype_name(flat)} and "
-            f"expects {own_received} of {dtype_name(output)}; input and output must agree"
+            f"all_to_all: rank {rank} sends itself {own[0]} and expects {own[1]}; input and "
+            "output must agree"
         )
-    flat = to_host(flat, "all_to_all")
-    if flat.data_ptr() == output.data_ptr():  # received chunks would overwrite unsent ones
-        flat = flat.clone()
-    label, keep = f"all_to_all {dtype_name(flat)}", (flat, output)
-    check = start_check(ctx, opts, "all_to_all", flat.dtype, counts(sent), expected=received[-1])
-    if beats_library(ctx.caller.nodes):
-        source, target = (
-            RankBlocks(x.data_ptr(), [x.element_size() * bound for bound in bounds])
-            for x, bounds in ((flat, sent), (output, received))
-        )
-        work = ctx.submit(opts, label, lambda work: Direct(ctx.caller, work, source, target, keep))
-        return work, check
-    send, recv = _message(flat, sent), _message(output, received)
-    return ctx.start_mpi(opts, label, lambda comm: comm.Ialltoallv(send, recv), keep), check
+    if not uses_slots(ctx.caller, ctx.channel):
+        sent = [nbytes // itemsize for nbytes in source.nbytes]
+        expected = sum(target.nbytes) // itemsize
+        finish = in_order(start_check(ctx, opts, "all_to_all", dtype, sent, expected), finish)
+    return ctx.wrap(opts, ctx.start_all_to_all(opts, source, target, equal), outputs, finish)
+
+
+def _host_input(flat: Tensor, target: Span) -> Span:
+    """Return `flat` in host memory that receiving into `target` does not overwrite."""
+    span = _bytes_span(to_host(flat, "all_to_all").contiguous())
+    return _bytes_span(span.owner.clone()) if overlap((span,), (target,)) else span
+
+
+def _bytes_span(x: Tensor) -> Span:
+    """Return the span of a contiguous host tensor of any dtype, whose bytes are only moved."""
+    dtype = DTYPES.get(dtype_name(x)) or DTYPES[f"int{8 * x.element_size()}"]
+    return Span(x.data_ptr(), x.numel(), dtype, x)
 
 
 def single[T](per_device: Sequence[T]) -> T:
@@ -387,16 +450,19 @@ def counts(bounds: Bounds) -> list[int]:
     return [stop - start for start, stop in pairwise(bounds)]
 
 
-def row_bounds(ctx: Context, x: Tensor, splits: Splits, what: str) -> Bounds:
-    rows = x.shape[0] if x.dim() else 1
-    sizes = splits or [rows // ctx.size] * ctx.size
-    if len(sizes) != ctx.size or min(sizes) < 0 or sum(sizes) != rows:
+def row_bounds(ctx: Context, x: Tensor, splits: Splits, what: str) -> Bounds | None:
+    """Return the bounds of the blocks of `splits` rows; None if there are none, and all equal."""
+    shape = x.shape
+    rows = shape[0] if shape else 1
+    if not splits and not rows % ctx.size:
+        return None
+    if len(splits) != ctx.size or min(splits) < 0 or sum(splits) != rows:
         raise UsageError(
             f"all_to_all: the {what} has {rows} rows, to be divided as "
             f"{list(splits) or 'equal parts'} among {ctx.size} ranks"
         )
     width = x.numel() // rows if rows else 0
-    return (0, *accumulate(count * width for count in sizes))
+    return (0, *accumulate(count * width for count in splits))
 
 
 def copy_chunks(flat: Tensor, bounds: Bounds, chunks: Tensors) -> None:

@@ -5,7 +5,6 @@ Method names are torch's, old and new: its C++ calls some of them, its Python th
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 import torch
@@ -17,15 +16,14 @@ from mpitrain.backend.c10d import arguments_of
 from mpitrain.backend.context import Context
 from mpitrain.backend.members import RankSet
 from mpitrain.backend.p2p import AnySourceWork
-from mpitrain.backend.work import DONE, AsyncWork, as_torch, combine_works, profiled
+from mpitrain.backend.work import AsyncWork, as_torch, combine_works, profiled
 from mpitrain.errors import Error, UsageError
+from mpitrain.executors.runners import dtypes as engine_dtypes
 from mpitrain.runtime import handled
 from mpitrain.utils import torch_compat
 
-# An all-reduce with these needs no conversion, and can take the fast path.
-FAST_OPS = {key: op for key, op in ops.OP_NAMES.items() if op in ("sum", "min", "max", "prod")}
-FAST_DTYPES = {torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.bool}
-FAST_DTYPES |= {torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8}
+# An all-reduce with these can take the fast path.
+FAST_OPS = {key: op for key, op in ops.OP_NAMES.items() if op in engine_dtypes.OPS}
 _REDUCE_SCATTER, _ALL_GATHER = c10d.ReduceScatterOptions, c10d.AllgatherOptions
 # Method names: the implementation, the number of arguments before the options, and their class.
 METHODS: dict[tuple[str, ...], tuple[Callable[..., AsyncWork], int, type]] = {
@@ -36,7 +34,6 @@ METHODS: dict[tuple[str, ...], tuple[Callable[..., AsyncWork], int, type]] = {
     ("_reduce_scatter_base",): (ops.reduce_scatter_single, 2, _REDUCE_SCATTER),
     ("reduce_scatter_single_coalesced",): (ops.reduce_scatter_coalesced, 2, _REDUCE_SCATTER),
     ("reduce_scatter_tensor_coalesced",): (ops.reduce_scatter_coalesced, 2, _REDUCE_SCATTER),
-    ("broadcast",): (ops.broadcast, 1, c10d.BroadcastOptions),
     ("allgather",): (ops.all_gather, 2, _ALL_GATHER),
     ("allgather_coalesced",): (ops.all_gather_coalesced, 2, _ALL_GATHER),
     ("all_gather_single", "_allgather_base"): (ops.all_gather_single, 2, _ALL_GATHER),
@@ -66,17 +63,28 @@ class RankSetGroup(torch_compat.ProcessGroup):
             opts = _make_options(c10d.AllreduceOptions, opts, kwargs)
         if not isinstance(tensors, (list, tuple)):
             tensors = [tensors]
-        ctx = self._ctx
         op = FAST_OPS.get(hash(opts.reduceOp))
-        if op is None or opts.asyncOp or not _suits_fast_path(ctx, tensors):
-            return self._launch("all_reduce", tensors, partial(ops.all_reduce, ctx, tensors, opts))
+        if op is not None and (work := self._repeat(tensors, op, opts)):
+            return work
+        return self._launch("all_reduce", tensors, ops.all_reduce, self._ctx, tensors, opts)
+
+    def broadcast(self, tensors: Any, opts: Any = None, **kwargs: Any) -> AsyncWork:
+        if type(opts) is not c10d.BroadcastOptions:
+            opts = _make_options(c10d.BroadcastOptions, opts, kwargs)
+        if work := self._repeat(tensors, ("broadcast", None, opts.rootRank), opts):
+            return work
+        return self._launch("broadcast", tensors, ops.broadcast, self._ctx, tensors, opts)
+
+    def _repeat(self, tensors: Sequence[torch.Tensor], key: object, opts: Any) -> AsyncWork | None:
+        """Take the fast path of a collective in place, if it is like an earlier one."""
+        if len(tensors) != 1 or self._coalesced is not None or torch_compat.profiler_enabled():
+            return None
         try:
-            ctx.run("all_reduce", tensors[0], op)
+            return self._ctx.repeat(opts, tensors[0], key)
         except UsageError:
             raise
         except Error as error:
             raise as_torch(error) from error
-        return DONE
 
     def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> AsyncWork:
         return self._p2p("send", tensors, peer, tag)
@@ -102,11 +110,15 @@ class RankSetGroup(torch_compat.ProcessGroup):
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         monitored_barrier(self._ctx, timeout, wait_all_ranks)
 
-    def _launch(self, name: str, inputs: object, start: Callable[[], AsyncWork]) -> AsyncWork:
-        """Call `start` with profiling, coalescing and torch's exception classes."""
+    def _launch(
+        self, name: str, inputs: object, start: Callable[..., AsyncWork], *args: Any
+    ) -> AsyncWork:
+        """Call start(*args) with profiling, coalescing and torch's exception classes."""
         try:
-            profiling = torch_compat.profiler_enabled()
-            work = profiled(f"{self._name}:{name}", inputs, start) if profiling else start()
+            if torch_compat.profiler_enabled():
+                work = profiled(f"{self._name}:{name}", inputs, lambda: start(*args))
+            else:
+                work = start(*args)
         except UsageError:
             raise
         except Error as error:
@@ -163,15 +175,6 @@ class RankSetGroup(torch_compat.ProcessGroup):
         self._ctx.seconds = timeout.total_seconds()
 
 
-def _suits_fast_path(ctx: Context, tensors: Sequence[torch.Tensor]) -> bool:
-    """Return whether a blocking all-reduce needs no conversion, group timeout or profiling."""
-    if len(tensors) > 1:
-        return False
-    if tensors[0].dtype not in FAST_DTYPES or tensors[0].is_sparse:
-        return False
-    return ctx.seconds is None and not torch_compat.profiler_enabled()
-
-
 def _make_options(cls: type, given: Any, kwargs: dict[str, Any]) -> Any:
     """Build torch's options from its other overloads: an operator, a root, or keywords."""
     given = kwargs.pop("opts", given)
@@ -191,9 +194,11 @@ def _make_options(cls: type, given: Any, kwargs: dict[str, Any]) -> Any:
 
 def _add_method(name: str, op: Callable[..., AsyncWork], count: int, options_class: type) -> None:
     def method(self: RankSetGroup, *args: Any, **kwargs: Any) -> AsyncWork:
-        opts = _make_options(options_class, args[count] if len(args) > count else None, kwargs)
+        opts = args[count] if len(args) > count else None
+        if type(opts) is not options_class:
+            opts = _make_options(options_class, opts, kwargs)
         inputs = args[min(count, 2) - 1] if count else []  # the outputs come first, if any
-        return self._launch(op.__name__, inputs, lambda: op(self._ctx, *args[:count], opts))
+        return self._launch(op.__name__, inputs, op, self._ctx, *args[:count], opts)
 
     method.__name__ = name
     setattr(RankSetGroup, name, method)

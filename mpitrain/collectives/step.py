@@ -19,6 +19,7 @@ The rules of a round, which `prove` checks and every executor keeps:
 Numbers of ranks that are not powers of two are handled inside the programs.
 """
 
+from functools import lru_cache
 from typing import NamedTuple
 
 
@@ -57,6 +58,7 @@ def remap(program, peers, unit=1, base=0):
                     for step in steps)
 
 
+@lru_cache(maxsize=64)
 def chunk_bounds(count, chunks):
     """Return `chunks + 1` offsets that cut `count` elements: the first count % chunks get one more.
 

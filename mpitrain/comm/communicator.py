@@ -5,6 +5,7 @@
 """
 
 import contextlib
+import math
 import sys
 
 import numpy
@@ -22,6 +23,7 @@ from mpitrain.executors.devices import device
 from mpitrain.executors.engine.caller import Caller
 from mpitrain.executors.engine.control import Control
 from mpitrain.executors.engine.lane import Lane, Work
+from mpitrain.executors.engine.out_of_place import with_chunks
 from mpitrain.executors.runners import node, regions
 from mpitrain.executors.runners.spans import check_one, copy_of, empty_like, span_of
 from mpitrain.executors.runners.storage import retained
@@ -157,6 +159,14 @@ class Communicator:
 
         The first `len(x) % size` chunks have one extra element. The rest of `x` becomes undefined.
         """
+        key = "reduce_scatter", op, 0
+        if getattr(x, "ndim", 0) == 1 and (
+                done := self.caller.repeat(self.default_lane, x, key, algorithm, async_op)):
+            lo, hi = chunk_bounds(x.shape[0], self.size)[self.rank:self.rank + 2]
+            if not async_op:
+                return x[lo:hi]
+            done.value = x[lo:hi]
+            return done
         span = span_of(x, "reduce_scatter")
         shape = getattr(x, "shape", None)
         if span.settle is not None or len(shape) != 1:
@@ -175,8 +185,7 @@ class Communicator:
         if getattr(x, "requires_grad", False) and (passing := autograd_for(x, in_place=False)):
             return passing.all_gather(self, x, algorithm, async_op)
         out = empty_like(x, (self.size, *x.shape))
-        out[self.rank] = x
-        return self._verb("all_gather", span_of(out, "all_gather"), None, algorithm, async_op, out)
+        return self._gather(x, out, self.rank, algorithm, async_op)
 
     def all_gather_v(self, x, algorithm="auto", async_op=False):
         """Concatenate every rank's `x` along the first dimension, whose length may differ.
@@ -189,13 +198,21 @@ class Communicator:
                              "use all_gather")
         if getattr(x, "requires_grad", False) and (passing := autograd_for(x, in_place=False)):
             return passing.all_gather_v(self, x, algorithm, async_op)
-        rows = self.all_gather(numpy.array([x.shape[0]], numpy.int64)).reshape(-1)
-        ends = [0, *(int(end) for end in rows.cumsum())]
+        rows = self.all_gather(numpy.array([x.shape[0]], numpy.int64))
+        ends = [0, *rows.cumsum().tolist()]
         out = empty_like(x, (ends[-1], *x.shape[1:]))
-        out[ends[self.rank]:ends[self.rank + 1]] = x
-        width = int(numpy.prod(x.shape[1:], dtype=numpy.int64))
-        return self._verb("all_gather", span_of(out, "all_gather_v"), None, algorithm, async_op,
-                          out, bounds=tuple(end * width for end in ends))
+        width = math.prod(x.shape[1:])
+        return self._gather(x, out, slice(*ends[self.rank:self.rank + 2]), algorithm, async_op,
+                            tuple(end * width for end in ends))
+
+    def _gather(self, x, out, place, algorithm, async_op, bounds=None):
+        """All-gather into `out`, in which `x` belongs at the index `place`."""
+        if done := with_chunks(self.caller, self.default_lane, "all_gather", x, out, None,
+                               algorithm, bounds, not async_op):
+            return done if async_op else out
+        out[place] = x
+        return self._verb("all_gather", span_of(out, "all_gather"), None, algorithm, async_op, out,
+                          bounds=bounds)
 
     def all_to_all(self, x, async_op=False):
         """Send block r of `x` to rank r, and return the received blocks as a new tensor.
@@ -203,20 +220,23 @@ class Communicator:
         The blocks divide the first dimension, which must be a multiple of `size`.
         """
         check_one(x, "all_to_all")
-        if not x.shape or x.shape[0] % self.size:
-            raise UsageError(f"all_to_all: the first dimension of shape {tuple(x.shape)} is not "
+        shape = x.shape
+        if not shape or shape[0] % self.size:
+            raise UsageError(f"all_to_all: the first dimension of shape {tuple(shape)} is not "
                              f"divisible by the {self.size} ranks; pad it")
         if getattr(x, "requires_grad", False) and (passing := autograd_for(x, in_place=False)):
             return passing.all_to_all(self, x, async_op)
-        out = empty_like(x, x.shape)
-        if self.size == 1:
-            out[...] = x
-        source, target = span_of(x, "all_to_all", writable=False), span_of(out, "all_to_all")
-        work = self.caller.all_to_all(self.default_lane, source, target, out, not async_op)
-        return work if async_op else work.result()
+        out = empty_like(x, shape)
+        work = self.caller.all_to_all(self.default_lane, x, out, not async_op)
+        if async_op:
+            return work
+        return out if work is True else work.result()
 
     def broadcast(self, x, root=0, algorithm="auto", async_op=False):
         """Overwrite `x` in place with that of rank `root`, and return it."""
+        key = "broadcast", None, root
+        if done := self.caller.repeat(self.default_lane, x, key, algorithm, async_op):
+            return done if async_op else x
         if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := autograd_for(x)):
             return passing.non_differentiable(self, "broadcast", x, root, algorithm, async_op)
         span = span_of(x, "broadcast", writable=self.rank != root)

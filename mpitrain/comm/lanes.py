@@ -1,8 +1,9 @@
 """What a Communicator hands out beside verbs: lanes of their own order, and bound collectives."""
 
 from mpitrain.errors import UsageError
-from mpitrain.executors.engine import fast_path
+from mpitrain.executors.engine import all_to_all, fast_path
 from mpitrain.executors.engine.call import start_swap
+from mpitrain.executors.engine.out_of_place import Blocks
 from mpitrain.executors.runners.prepared import BRIEFLY
 from mpitrain.executors.runners.spans import empty_like, is_tensor, span_of
 
@@ -140,9 +141,7 @@ class GroupLane:
 
     def all_to_all(self, flat, what=None):
         """Let block r of `flat` be what rank r has in this rank's block; its Work's result."""
-        out = empty_like(flat, flat.shape)
-        return self.caller.all_to_all(self.lane, span_of(flat, "all_to_all"),
-                                       span_of(out, "all_to_all"), out, False, what)
+        return self.caller.all_to_all(self.lane, flat, empty_like(flat, flat.shape), False, what)
 
     def all_to_all_v(self, flat, sent, received, what=None):
         """Send consecutive blocks of `flat`, in host memory: `sent[r]` elements to each rank r.
@@ -150,8 +149,10 @@ class GroupLane:
         The Work's result joins the `received[r]` elements from each rank r. Both are numpy arrays.
         """
         out = empty_like(flat, (int(received.sum()),))
-        source, target = span_of(flat, "all_to_all_v"), span_of(out, "all_to_all_v")
-        return self.caller.all_to_all_v(self.lane, source, sent, target, received, out, what)
+        source, target = (
+            Blocks.of_span(span_of(x, "all_to_all_v"), len(counts), [0, *counts.cumsum().tolist()])
+            for x, counts in ((flat, sent), (out, received)))
+        return all_to_all.start(self.caller, self.lane, source, target, out, False, what)
 
     def swap(self, flat, to, source=None, what=None):
         """Send the first half of `flat` to rank `to`, and fill the second from rank `source`.

@@ -14,6 +14,8 @@ BENCHMARKS = {
     "all_gather": (COLLECTIVE, "the chunks of all ranks, on all ranks"),
     "broadcast": (COLLECTIVE, "one rank's buffer, on all ranks"),
     "all_to_all": (COLLECTIVE, "from every rank a block to every rank"),
+    "matrix": ("mpitrain.cli.bench.matrix", "those five through comm, torch.distributed and the "
+               "Horovod API"),
     "p2p": (COLLECTIVE, "latency between the first and last rank: half a round trip"),
     "ckpt": ("mpitrain.cli.bench.ckpt", "saving and loading a checkpoint"),
     "step": ("mpitrain.cli.bench.step", "a training step: each schedule, DDP, and no "

@@ -34,6 +34,7 @@ class Call:
     mapped: list[tuple[Segment, Plan]] | None = None  # between mapped device windows
     nccl: NcclCall | None = None
     staged: Callable[[], Call] | None = None  # returns the host staging that may replace those
+    out_of_place: Call | None = None  # the same Exchange on a table of blocks, once it is used
     prepared: Prepared | None = None
     again: Any = None  # see `fast_path.make_shortcut`
     digest: int = field(init=False)

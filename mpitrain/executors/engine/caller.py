@@ -18,10 +18,11 @@ from mpitrain.executors.devices.aware import Aware
 from mpitrain.executors.devices.crossing import Crossing
 from mpitrain.executors.devices.gates import gates_of
 from mpitrain.executors.devices.launch_order import NcclOperation
-from mpitrain.executors.engine import all_to_all as blocks
+from mpitrain.executors.engine import all_to_all
 from mpitrain.executors.engine.call import Call
 from mpitrain.executors.engine.compare import compare
 from mpitrain.executors.engine.lane import Operation, Work
+from mpitrain.executors.engine.out_of_place import Blocks
 from mpitrain.executors.runners import library, node, stages
 from mpitrain.executors.runners.dtypes import check_op
 from mpitrain.executors.runners.node import Exchange
@@ -56,6 +57,7 @@ class Caller:
         self._like = {}      # by what `repeat` looks at: those of _calls that it may do
         if engine.again is not None:
             self.repeat = partial(engine.again.repeat, self._like, self.repeat)
+            self.repeat_into = partial(engine.again.repeat_into, self._like)
 
     def use_transports(self, measured):
         """Send device tensors as `measured` says, or by host staging. Before the first of them."""
@@ -70,7 +72,7 @@ class Caller:
               what=None):
         """Submit the operation to `lane` and return its Work."""
         call = self.call_of(lane, collective, span, op, algorithm, root, bounds)
-        self._remember(lane, call, collective, span, op, algorithm)
+        self._remember(lane, call, collective, span, op, algorithm, root, bounds)
         return self.launch(lane, call, span, value, what)
 
     def run(self, lane, collective, span, op, algorithm, root=0, bounds=None):
@@ -80,12 +82,13 @@ class Caller:
         one takes a tenth of a short call.
         """
         call = self.call_of(lane, collective, span, op, algorithm, root, bounds)
-        self._remember(lane, call, collective, span, op, algorithm)
-        self._run(lane, call, span)
+        self._remember(lane, call, collective, span, op, algorithm, root, bounds)
+        self.run_call(lane, call, span)
 
     def repeat(self, lane, x, op, algorithm, asynchronous, what=None):
-        """All-reduce `x` in place as `run` or `start` does, if one like it was before; else None.
+        """Do to `x` in place what `run` or `start` has done to one like it before; else None.
 
+        op: that of an all-reduce, or (collective, op, root) of another with the default bounds.
         Return the Work, or True. Half of what a short call takes is to look at its operand: here no
         more is than may differ.
         """
@@ -102,10 +105,19 @@ class Caller:
         call.run(lane, address, x)
         return True
 
-    def _remember(self, lane, call, collective, span, op, algorithm):
-        if (collective == "all_reduce" and call.plan and span.settle is None and lane.twin is None
+    def repeat_into(self, lane, x, output, key, algorithm, asynchronous):
+        """Return None: only native/again.c repeats calls out of place, see `out_of_place`."""
+
+    def remember_into(self, lane, call, span, key, algorithm):
+        """Let `repeat_into` do `call`, which has equal blocks, for inputs like that of `span`."""
+        if call.again is not None and span.count and span.dtype.kind != "complex":
+            self._like[lane, span.owner.dtype, span.owner.nbytes, key, algorithm] = (call.again,)
+
+    def _remember(self, lane, call, collective, span, op, algorithm, root, bounds):
+        if (call.plan and span.settle is None and lane.twin is None and bounds is None
                 and span.count and span.dtype.kind != "complex"):
             x = span.owner
+            op = op if collective == "all_reduce" else (collective, op, root)
             if self.engine.again is not None and type(x).__module__ == "torch":
                 self.engine.again.know_tensors(type(x))
             self._like[lane, x.dtype, x.nbytes, op, algorithm] = (call, address_in(x),
@@ -113,7 +125,7 @@ class Caller:
 
     def meet(self, lane, what):
         """Return when every rank has come to `what`: a call of its own, of which one byte tells."""
-        self._run(lane, *self.meeting(lane, what))
+        self.run_call(lane, *self.meeting(lane, what))
 
     def meeting(self, lane, what):
         """Return the Call that `meet` makes, and its span."""
@@ -125,7 +137,8 @@ class Caller:
             call.prepare(self.engine, lane)
         return call, span
 
-    def _run(self, lane, call, span):
+    def run_call(self, lane, call, span):
+        """Do `call` on `span`, and return when it has ended."""
         if call.plan is None or lane.twin is not None or span.settle is not None:
             self.launch(lane, call, span, None, blocking=True).wait()
         else:
@@ -140,16 +153,23 @@ class Caller:
         except TypeError:  # a list, say, has no hash
             raise UsageError(f"op={op!r}, algorithm={algorithm!r}, root={root!r}: op and "
                              "algorithm must be strings, and root an integer") from None
-        if call is None:
-            if len(self._calls) >= KEPT or self._nbytes > KEPT_BYTES:
-                self._calls.clear()
-                self._like.clear()
-                self._nbytes = 0
-            call = self._make(lane, collective, span, op, algorithm, root, bounds)
-            call.prepare(self.engine, lane)
-            self._calls[key] = call
-            self._nbytes += sum(map(_footprint, (call.plan, call.aware,
-                                                 *(plan for _, plan in call.mapped or ()))))
+        return call or self.keep_call(
+            key, lane, self._make(lane, collective, span, op, algorithm, root, bounds))
+
+    def kept_call(self, key):
+        """Return the Call that `keep_call` was given with `key`, or None."""
+        return self._calls.get(key)
+
+    def keep_call(self, key, lane, call):
+        """Prepare `call` for `lane`, keep it for the next ones like it, and return it."""
+        if len(self._calls) >= KEPT or self._nbytes > KEPT_BYTES:
+            self._calls.clear()
+            self._like.clear()
+            self._nbytes = 0
+        call.prepare(self.engine, lane)
+        self._calls[key] = call
+        self._nbytes += sum(map(_footprint, (call.plan, call.aware,
+                                             *(plan for _, plan in call.mapped or ()))))
         return call
 
     def launch(self, lane, call, span, value, what=None, blocking=False):
@@ -162,7 +182,7 @@ class Caller:
         if self.size == 1:
             work.ended = True
         else:
-            self._launch(lane, operation, call, blocking)
+            self.submit(lane, operation, call, blocking)
         return work
 
     def _nccl_operation(self, work, call, stage, *operands):
@@ -212,21 +232,17 @@ class Caller:
         return work.crossing.fill(make)
 
     def reduce_scatter_into(self, lane, source, target, op, blocking):
-        """Submit a reduce-scatter of equal chunks that only reads `source`; return its Work.
+        """Submit NCCL's reduce-scatter of equal chunks that only reads `source`; return its Work.
 
-        Return None if it can only be done in place. Other ranks may do the same call in place.
+        Return None without NCCL. Other ranks may do the same call in place.
         """
         call = self.call_of(lane, "reduce_scatter", source, op, "auto")
-        work = Work(self.engine, lane, call.what)
-        if call.nccl is not None:
-            stage = partial(self._stage_into, work, call, source.owner, target)
-            operation = work.crossing = self._nccl_operation(work, call, stage, source, target)
-        elif isinstance(call.plan, Exchange):
-            operation = Operation(work, call.plan.with_output(target.address), source.address,
-                                  keep=(source.owner, target.owner))
-        else:
+        if call.nccl is None:
             return None
-        self._launch(lane, operation, call, blocking)
+        work = Work(self.engine, lane, call.what)
+        stage = partial(self._stage_into, work, call, source.owner, target)
+        work.crossing = self._nccl_operation(work, call, stage, source, target)
+        self.submit(lane, work.crossing, call, blocking)
         return work
 
     def _stage_into(self, work, call, source, target):
@@ -239,15 +255,20 @@ class Caller:
         work.settle = settle
         return self._stage(work, call.staged(), span_of(copy, "reduce_scatter"))
 
-    def all_to_all(self, lane, source, target, value, blocking, what=None):
-        """Submit an all-to-all from span `source` to `target`; return its Work."""
-        call = Call(f"all_to_all {source.dtype.name} x {source.count}{_place(source)}")
-        work = Work(self.engine, lane, what or call.what, value, call=call.what)
-        if self.size == 1:
-            work.ended = True
-            return work
+    def all_to_all(self, lane, x, out, blocking, what=None):
+        """Submit an all-to-all of equal blocks from `x` into `out`; return its Work, or True."""
+        if not what and (done := all_to_all.repeat(self, lane, x, out, blocking, counted=True)):
+            return done
+        source, target = span_of(x, "all_to_all", writable=False), span_of(out, "all_to_all")
         if source.device is None:
-            self._launch(lane, blocks.equal_blocks(self, work, source, target), call, blocking)
+            sent, received = Blocks.of_span(source, self.size), Blocks.of_span(target, self.size)
+            return all_to_all.start(self, lane, sent, received, out, blocking, what, equal=True,
+                                    counted=True)
+        call = Call(f"all_to_all {source.dtype.name} x {source.count}{_place(source)}")
+        work = Work(self.engine, lane, what or call.what, out, call=call.what)
+        if self.size == 1:
+            out[...] = x
+            work.ended = True
             return work
         stage = partial(self._stage_all_to_all, work, source, target)
         if self.engine.nccl and self.suits_nccl(lane, source):
@@ -255,7 +276,7 @@ class Caller:
             work.crossing = self._nccl_operation(work, call, stage, source, target)
         else:
             stage()
-        self._launch(lane, work.crossing, call, blocking)
+        self.submit(lane, work.crossing, call, blocking)
         return work
 
     def _stage_all_to_all(self, work, source, target):
@@ -265,18 +286,9 @@ class Caller:
 
         def make(number, here, there, keep):
             count = segments[number].count
-            return blocks.equal_blocks(self, work, Span(here, count, source.dtype, keep),
-                                       Span(there, count, source.dtype, keep))
+            return all_to_all.equal_blocks(self, work, Span(here, count, source.dtype, keep),
+                                           Span(there, count, source.dtype, keep))
         return work.crossing.fill(make)
-
-    def all_to_all_v(self, lane, source, sent, target, received, value, what=None):
-        """Submit an all-to-all of `sent` and `received` elements per rank; return its Work."""
-        call = Call(f"all_to_all_v {source.dtype.name}")
-        work = Work(self.engine, lane, what or call.what, value, call=call.what)
-        start = partial(library.all_to_all_v, lane.comm, source, sent, target, received)
-        operation = Operation(work, call=start, keep=(source.owner, target.owner))
-        self._launch(lane, operation, call, blocking=False)
-        return work
 
     def enqueue(self, lane, function, spans, what):
         """Submit `function`, which calls NCCL, as one collective on `spans`; return its Work."""
@@ -284,7 +296,7 @@ class Caller:
                     nccl=self.engine.nccl.call("exchange", function=function))
         work = Work(self.engine, lane, what, call=call.what)
         work.crossing = self._nccl_operation(work, call, None, *spans)
-        self._launch(lane, work.crossing, call, blocking=False)
+        self.submit(lane, work.crossing, call, blocking=False)
         return work
 
     def duplicate(self, lane, what):
@@ -301,7 +313,8 @@ class Caller:
         work.wait()
         return made[0]
 
-    def _launch(self, lane, operation, call, blocking):
+    def submit(self, lane, operation, call, blocking):
+        """Submit the `operation` that does `call`; if `blocking`, return when it has ended."""
         lane.books.compare(call.digest)
         if lane.twin is not None:
             check = compare(self, lane, call)

@@ -100,7 +100,8 @@ class Operation:
     timed_from = None  # when its timeout starts, on `run_clock`; the fast path needs none
     queued = None  # when it was submitted, if the trace is on
     run = None     # what is under way; of several stages, the first
-    _finish = _progress = None
+    finish = None  # called by the driver when it has ended well
+    _progress = None
 
     def __init__(self, work, plan=None, address=0, call=None, keep=None, prepared=None):
         self.work = work
@@ -140,7 +141,7 @@ class Operation:
             self.run = self._start(runner, self.plan, 0)
         else:
             call = self.call()
-            self._finish = call.finish
+            self.finish = call.finish
             self.run = runner.start_request(call.request, self.work.what)
         return [self.run]
 
@@ -173,8 +174,8 @@ class Operation:
         if self._progress is not None and not self._progress.end(run):
             return False
         self.run = self._progress = None  # which an operation that is kept need not keep
-        if self._finish is not None:
-            self._finish()
+        if self.finish is not None:
+            self.finish()
         return True
 
 

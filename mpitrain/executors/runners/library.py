@@ -87,8 +87,8 @@ def all_to_all_v(comm, source, sent, target, received):
     """Start an all-to-all of consecutive blocks, of `sent` and `received` elements; a Call."""
     _check_count(max(source.count, target.count))
     kind = _TYPES[source.dtype.name]
-    return Call(comm.Ialltoallv([_memory(source), sent.tolist(), kind],
-                                [_memory(target), received.tolist(), kind]))
+    return Call(comm.Ialltoallv([_memory(source), sent, kind],
+                                [_memory(target), received, kind]))
 
 
 def duplicate(comm):

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from mpi4py import MPI
 
+from mpitrain.executors.runners import spans
 from mpitrain.executors.runners.dtypes import OPS
 from mpitrain.executors.runners.node import Exchange
 from mpitrain.executors.runners.prepared import NO_MEMORY, PATIENTLY, NativeCall, Prepared
@@ -24,7 +25,7 @@ from mpitrain.executors.runners.python import too_short
 from mpitrain.executors.runners.tables import Tables
 from mpitrain.utils.native import BUILT, load_library
 
-ABI = 15      # MT_ABI of native/runner.h
+ABI = 16      # MT_ABI of native/runner.h
 SHORT = -3    # MT_SHORT of native/runner.h
 MOST = 64     # runs that one advance can report as ended
 POLITE = 20e-6
@@ -247,6 +248,7 @@ def load(path=""):
     library.entries = [ctypes.cast(function, c_void_p).value
                        for function in (library.mt_begin, library.mt_briefly)]
     library.again = _extension(path)
+    spans.use_extension(library.again)
     library.held = ctypes.PyDLL(str(path))  # the same, called with Python's lock held
     library.held.mt_begin.restype = library.held.mt_briefly.restype = c_void_p
     _loaded["library"] = library
@@ -304,7 +306,8 @@ def _signatures():
             ("mt_wake", None, [pointer]),
             ("mt_free", None, [pointer]),
             ("mt_slots_nbytes", c_int64, [c_int64, c_int64]),
-            ("mt_slots_open", pointer, [pointer, c_int64, c_int64, c_int64]),
+            ("mt_slots_open", pointer, [pointer, c_int64, c_int64, c_int64, c_int]),
+            ("mt_streaming_pays", c_int, []),
             ("mt_slots_close", None, [pointer]),
             ("mt_slots_in_place", c_int64, [pointer]),
             ("mt_region_allocate", c_int, [c_int64, c_int, pointer]),

@@ -39,7 +39,8 @@ from mpitrain.utils.shared_memory import (  # noqa: F401, some are used as this 
     slot_chunk,
 )
 
-COLLECTIVES = {"all_reduce": 0, "reduce_scatter": 1, "all_gather": 2, "broadcast": 3}
+COLLECTIVES = {"all_reduce": 0, "reduce_scatter": 1, "all_gather": 2, "broadcast": 3,
+               "all_to_all": 4}
 BRIEFS = 1 << 20  # BRIEFS of native/exchange.h: bytes of all ranks that take one step
 _warned = set()   # why slots were not opened: each reason is told once, not for every lane
 
@@ -68,25 +69,25 @@ class Exchange:
         self._bounds = _bounds(collective, size, count, bounds, root)
         ordered = reproducible and op and size != 2  # two terms commute
         self._tree = _pairs(fixed_tree(size)) if ordered else None
-        self.rests = (collective == "all_reduce"
-                      and count * dtype.itemsize <= min(BRIEF, BRIEFS // size))
+        one_strip = collective != "reduce_scatter" or bounds is None
+        self.rests = one_strip and count * dtype.itemsize <= min(BRIEF, BRIEFS // size)
         self._what = (ctypes.c_int64 * 10)(
             COLLECTIVES[collective], dtype.code, OPS[op or "sum"], dtype.itemsize, count, root,
             (scale or size) if scaled else 0, _address(self._bounds), _address(self._tree))
         self.address = ctypes.addressof(self._what)
         self.rounds = range(max(1, -(-count * dtype.itemsize // CHUNK)))  # about: see slots.c
 
-    def with_output(self, address):
-        """Return this reduce-scatter out of place: it writes only the chunk at `address`."""
+    def out_of_place(self):
+        """Return this exchange on a table of blocks, which is then its buffer: see slots.h."""
         other = copy.copy(self)
-        other._what = type(self._what)(*self._what[:-1], address)
+        other._what = type(self._what)(*self._what[:-1], 1)
         other.address = ctypes.addressof(other._what)
         return other
 
 
 def _bounds(collective, size, count, bounds, root):
     """Return the ranks' chunks of a collective that has them, as an int64 array, else None."""
-    if collective == "all_reduce":
+    if collective in ("all_reduce", "all_to_all"):
         return None
     if collective == "broadcast":
         bounds = [0] * (root + 1) + [count] * (size - root)
@@ -116,15 +117,18 @@ class Slots:
     """The shared slots of one lane on this node: owns the mapping.
 
     memory: a writable buffer of mt_slots_nbytes(size, chunk) bytes, shared by `size` ranks.
-    library: the native part.
+    library: the native part. single_copy: whether the kernel is to copy long blocks; by default
+    on the processors where that is faster, see native/single_copy.c.
     """
 
-    def __init__(self, library, memory, rank, size, chunk):
+    def __init__(self, library, memory, rank, size, chunk, single_copy=None):
         self._library = library
         self._memory = memory
         self.size = size
         place = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-        self.address = library.mt_slots_open(place, rank, size, chunk)
+        if single_copy is None:
+            single_copy = not library.mt_streaming_pays()
+        self.address = library.mt_slots_open(place, rank, size, chunk, single_copy)
 
     @property
     def in_place(self):
@@ -153,7 +157,7 @@ class Offer(NamedTuple):
 
 
 def allow_single_copy(library, allowed):
-    """Set whether the kernel may copy from a peer's memory; see native/in_place.c. Local."""
+    """Set whether the kernel may copy from a peer's memory; see native/single_copy.c. Local."""
     ctypes.c_int.in_dll(library, "mt_single_copy").value = allowed
 
 

@@ -13,9 +13,12 @@ from mpitrain.errors import UsageError
 from mpitrain.executors.devices.device import device_of
 from mpitrain.executors.runners.dtypes import dtype_of, known
 from mpitrain.executors.runners.storage import has_storage, is_tensor
+from mpitrain.utils import huge_pages
 
 _strided = set()  # torch's layout of that name: to ask for the name takes longer
 _memory = c_char.from_buffer
+_extension = {"again": None}
+_locators = {}  # by the type of an operand: the function that says where it begins, or None
 
 
 class Span:
@@ -66,7 +69,7 @@ def span_of(x, verb, writable=True):
     refused, an empty list or a list of mixed dtypes or devices.
     """
     if hasattr(x, "data_ptr"):
-        return _tensor_span(x, verb)
+        return plain_span(x) or _tensor_span(x, verb)
     if isinstance(x, numpy.ndarray):
         return _array_span(x, verb, writable)
     if isinstance(x, (list, tuple)):
@@ -74,6 +77,47 @@ def span_of(x, verb, writable=True):
     remedy = "; pass torch.as_tensor(x)" if hasattr(x, "__cuda_array_interface__") else ""
     raise UsageError(f"{verb} takes a torch tensor, a numpy array or a list of them, not "
                      f"{type(x).__name__} {x!r:.60}{remedy}")
+
+
+def plain_span(x):
+    """Return the Span of a tensor or an array that is used where it lies, in host memory; or None.
+
+    It is the quick way for the usual operand, and leaves the others and all errors to `span_of`.
+    """
+    try:
+        address = (_locators.get(type(x)) or _locator(x))(x)
+        dtype = known.get(x.dtype) or dtype_of(x)
+    except (AttributeError, TypeError, ValueError, RuntimeError):
+        return None
+    if not address or dtype.kind == "complex":
+        return None
+    return Span(address, x.nbytes // dtype.itemsize, dtype, x)
+
+
+def use_extension(again):
+    """Let native/again.c, or with None Python, find where operands lie."""
+    _extension["again"] = again
+    _locators.clear()
+
+
+def _locator(x):
+    again, kind = _extension["again"], type(x)
+    locate = _nowhere
+    if kind is numpy.ndarray:
+        locate = _native_array_address
+    elif kind.__module__ == "torch" and kind.__name__ == "Tensor":
+        is_known = again is not None and again.know_tensors(kind)
+        locate = again.address if is_known else _tensor_address
+    _locators[kind] = locate
+    return locate
+
+
+def _nowhere(x):
+    return None
+
+
+def _native_array_address(x):
+    return _array_address(x) if x.dtype.isnative else None
 
 
 def _tensor_span(x, verb):
@@ -199,9 +243,12 @@ def _common_device(parts, verb):
 
 def empty_like(x, shape):
     """Return an uninitialised tensor or array of `shape`, of the kind, dtype and place of `x`."""
-    if is_tensor(x):
-        return x.detach().new_empty(shape)
-    return numpy.empty(shape, x.dtype)
+    if not is_tensor(x):
+        return numpy.empty(shape, x.dtype if x.dtype.isnative else x.dtype.newbyteorder("="))
+    made = (x.detach() if x.requires_grad else x).new_empty(size=shape)
+    if made.nbytes >= huge_pages.MIN_BYTES and made.is_cpu:
+        huge_pages.advise(made.data_ptr(), made.nbytes)
+    return made
 
 
 def copy_of(x):

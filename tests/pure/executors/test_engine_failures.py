@@ -181,7 +181,7 @@ def test_a_blocking_call_waits_for_its_work_though_the_operation_has_let_go_of_i
 def test_an_error_at_the_end_of_an_operation_reaches_whoever_waits():
     engine, _ = make_engine()
     operation = Operation(Work(engine, engine.lanes[0], "test"), plan := Plan())
-    operation._finish = lambda: 1 // 0
+    operation.finish = lambda: 1 // 0
     engine.submit(engine.lanes[0], operation)
     plan.gate.set()
     with pytest.raises(PeerFailed, match="ZeroDivisionError"):

@@ -1,0 +1,170 @@
+"""Collectives that read one operand and write another, through the shared memory of a node.
+
+The native part gets a table with the address of each rank's block (`enum mt_row` in
+native/slots.h). So nothing is copied before or after, and a block may be a tensor of its own.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from mpitrain.executors.engine.call import Call
+from mpitrain.executors.runners import storage
+from mpitrain.executors.runners.dtypes import Dtype
+from mpitrain.executors.runners.node import Exchange
+from mpitrain.executors.runners.spans import Span, plain_span
+
+if TYPE_CHECKING:
+    from mpitrain.executors.engine.caller import Caller
+    from mpitrain.executors.engine.lane import Lane, Work
+
+Bounds = tuple[int, ...]  # where each rank's chunk starts, and the last one ends, in elements
+
+
+class Blocks(NamedTuple):
+    """Host memory with one contiguous block for each rank."""
+
+    addresses: Sequence[int]
+    nbytes: Sequence[int]
+    dtype: Dtype
+    spans: Sequence[Span]  # that hold them: one, or one for each block
+
+    @classmethod
+    def of_span(cls, span: Span, size: int, bounds: Sequence[int] | None = None) -> Blocks:
+        """Divide `span` at `bounds`, or into `size` equal blocks."""
+        address, itemsize = span.address, span.dtype.itemsize
+        if bounds is None:
+            step = span.count // size * itemsize
+            starts = range(address, address + size * step, step) if step else [address] * size
+            return cls(starts, [step] * size, span.dtype, (span,))
+        starts = [address + bound * itemsize for bound in bounds]
+        return cls(starts[:-1], [hi - lo for lo, hi in pairwise(starts)], span.dtype, (span,))
+
+    @classmethod
+    def of_tensors(cls, tensors: Sequence[Any]) -> Blocks | None:
+        """Return one block for each tensor, or None if one cannot be used where it lies."""
+        spans = [plain_span(x) for x in tensors]
+        if not all(spans) or len({span.dtype.name for span in spans}) > 1:
+            return None
+        nbytes = [span.count * span.dtype.itemsize for span in spans]
+        return cls([span.address for span in spans], nbytes, spans[0].dtype, spans)
+
+
+def overlap(first: Sequence[Span], second: Sequence[Span]) -> bool:
+    """Return whether a span of `first` shares a byte with one of `second`."""
+    if len(first) == 1 == len(second):
+        (one,), (other,) = first, second
+        distance = other.address - one.address
+        return -other.count * other.dtype.itemsize < distance < one.count * one.dtype.itemsize
+    ends = [0, 0]
+    sides = [(span, side) for side, spans in enumerate((first, second)) for span in spans]
+    for span, side in sorted(sides, key=lambda pair: pair[0].address):
+        if span.address < ends[1 - side]:
+            return True
+        ends[side] = max(ends[side], span.address + span.count * span.dtype.itemsize)
+    return False
+
+
+def with_chunks(
+    caller: Caller,
+    lane: Lane,
+    collective: str,
+    own: Any,
+    whole: Any,
+    op: str | None = None,
+    algorithm: str = "auto",
+    bounds: Bounds | None = None,
+    blocking: bool = True,
+) -> Work | bool:
+    """All-gather from `own` into `whole`, or reduce-scatter from `whole` into `own`.
+
+    Other ranks may make the same call in place. The caller has checked the sizes.
+
+    Args:
+        own: This rank's chunk.
+        whole: The chunks of all ranks: one tensor or array, or a list with `bounds`.
+        bounds: None for equal chunks.
+
+    Returns:
+        False if the caller must copy and make the call in place. Else the Work, whose result is
+        the output, or True if it was `blocking`.
+    """
+    key = collective, op
+    x, output = (own, whole) if collective == "all_gather" else (whole, own)
+    if bounds is None:
+        if repeated := caller.repeat_into(lane, x, output, key, algorithm, not blocking):
+            return blocking or settling(repeated[0], x, output)
+    size = caller.size
+    if lane.slots is None or not (chunk := plain_span(own)):
+        return False
+    if type(whole) is list:
+        blocks = Blocks.of_tensors(whole)
+    else:
+        span = plain_span(whole)
+        blocks = span and Blocks.of_span(span, size, bounds)
+    if not blocks or blocks.dtype is not chunk.dtype:
+        return False
+    is_own_block = blocks.addresses[caller.rank] == chunk.address
+    if not is_own_block and overlap((chunk,), blocks.spans):
+        return False
+    like = Span(0, bounds[-1] if bounds else chunk.count * size, chunk.dtype, None)
+    call = caller.call_of(lane, collective, like, op, algorithm, 0, bounds)
+    if type(call.plan) is not Exchange:
+        return False
+    if call.out_of_place is None:
+        call.out_of_place = Call(call.what, call.plan.out_of_place())
+        call.out_of_place.prepare(caller.engine, lane)
+    if collective == "all_gather":
+        table, source = array("q", [*[chunk.address] * size, *blocks.addresses]), chunk
+    else:
+        table, source = array("q", [*blocks.addresses, *[chunk.address] * size]), blocks.spans[0]
+    if bounds is None:
+        caller.remember_into(lane, call.out_of_place, source, key, algorithm)
+    return submit(caller, lane, call.out_of_place, table, (chunk, *blocks.spans), output, blocking)
+
+
+def submit(
+    caller: Caller,
+    lane: Lane,
+    call: Call,
+    table: array[int],
+    spans: Sequence[Span],
+    value: object,
+    blocking: bool,
+    what: str | None = None,
+    check: Callable[[], None] | None = None,
+) -> Work | bool:
+    """Run `call` on a table of blocks in `spans`, and then `check`. Return True or the Work."""
+    operand = Span(table.buffer_info()[0], 0, spans[0].dtype, (table, spans))
+    if blocking:
+        caller.run_call(lane, call, operand)
+        if check is not None:
+            check()
+        return True
+    work: Work = caller.launch(lane, call, operand, value, what)
+    return _guarded(work, [span.owner for span in spans], check)
+
+
+def settling(work: Work, x: Any, output: Any, check: Callable[[], None] | None = None) -> Work:
+    """Complete the Work of an asynchronous call that `Caller.repeat_into` has started."""
+    work.value = output
+    return _guarded(work, (x, output), check)
+
+
+def _guarded(work: Work, operands: Iterable[Any], check: Callable[[], None] | None) -> Work:
+    """Have `wait` call `check`, and hold the memory of the operands until then."""
+    work.settle = check
+    if not work.ended:
+        tensors = filter(storage.is_tensor, operands)
+        guards = [storage.guard(x, x.data_ptr(), work.what) for x in tensors]
+        work.settle = partial(_call_all, [check, *guards] if check else guards)
+    return work
+
+
+def _call_all(functions: Iterable[Callable[[], None]]) -> None:
+    for function in functions:
+        function()
