@@ -10,6 +10,7 @@ from mpi4py import MPI
 from mpitrain.backend.members import RankSet
 from mpitrain.backend.work import DONE, AsyncWork, Finish, within_callback
 from mpitrain.executors.engine import all_to_all
+from mpitrain.executors.engine.caller import repeat_key
 from mpitrain.executors.engine.lane import Lane, Operation, Work
 from mpitrain.executors.engine.out_of_place import Blocks, with_chunks
 from mpitrain.executors.runners.library import Call
@@ -64,12 +65,27 @@ class Context:
         bounds: tuple[int, ...] | None = None,
     ) -> Launched:
         """Launch a collective in place. A synchronous one completes here, which is faster."""
-        channel, span = self.channel, span_of(x, collective)
-        if not self._blocks(opts):
-            options = {"root": root, "bounds": bounds}
-            return self.caller.start(channel, collective, span, op, "auto", **options)
-        self.caller.run(channel, collective, span, op, "auto", root, bounds)
-        return True
+        if self._blocks(opts):
+            self.run(collective, x, op, root, bounds)
+            return True
+        channel, key = self.channel, repeat_key(collective, op, root)
+        work = None if bounds else self.caller.repeat(channel, x, key, "auto", True)
+        return work or self.caller.start(
+            channel, collective, span_of(x, collective), op, "auto", root=root, bounds=bounds
+        )
+
+    def run(
+        self,
+        collective: str,
+        x: Any,
+        op: str | None = None,
+        root: int = 0,
+        bounds: tuple[int, ...] | None = None,
+    ) -> None:
+        """Run a blocking collective in place."""
+        channel, key = self.channel, repeat_key(collective, op, root)
+        if bounds or not self.caller.repeat(channel, x, key, "auto", False):
+            self.caller.run(channel, collective, span_of(x, collective), op, "auto", root, bounds)
 
     def start_with_chunks(
         self,

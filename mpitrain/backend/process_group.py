@@ -18,6 +18,7 @@ from mpitrain.backend.members import RankSet
 from mpitrain.backend.p2p import AnySourceWork
 from mpitrain.backend.work import AsyncWork, as_torch, combine_works, profiled
 from mpitrain.errors import Error, UsageError
+from mpitrain.executors.engine.caller import repeat_key
 from mpitrain.executors.runners import dtypes as engine_dtypes
 from mpitrain.runtime import handled
 from mpitrain.utils import torch_compat
@@ -45,6 +46,9 @@ METHODS: dict[tuple[str, ...], tuple[Callable[..., AsyncWork], int, type]] = {
     ("alltoall",): (ops.all_to_all, 2, c10d.AllToAllOptions),
     ("all_to_all_single", "alltoall_base"): (ops.all_to_all_single, 4, c10d.AllToAllOptions),
     ("barrier",): (barrier, 0, c10d.BarrierOptions),
+    # Not torch's: unequal chunks of one tensor, for the Horovod API.
+    ("all_gather_chunks",): (ops.all_gather_chunks, 3, _ALL_GATHER),
+    ("reduce_scatter_chunks",): (ops.reduce_scatter_chunks, 3, _REDUCE_SCATTER),
 }
 
 
@@ -71,7 +75,7 @@ class RankSetGroup(torch_compat.ProcessGroup):
     def broadcast(self, tensors: Any, opts: Any = None, **kwargs: Any) -> AsyncWork:
         if type(opts) is not c10d.BroadcastOptions:
             opts = _make_options(c10d.BroadcastOptions, opts, kwargs)
-        if work := self._repeat(tensors, ("broadcast", None, opts.rootRank), opts):
+        if work := self._repeat(tensors, repeat_key("broadcast", None, opts.rootRank), opts):
             return work
         return self._launch("broadcast", tensors, ops.broadcast, self._ctx, tensors, opts)
 
@@ -85,6 +89,10 @@ class RankSetGroup(torch_compat.ProcessGroup):
             raise
         except Error as error:
             raise as_torch(error) from error
+
+    def run_on_array(self, collective: str, x: Any, op: str | None = None) -> None:
+        """Run a blocking collective of the engine on a numpy array, in place."""
+        self._ctx.run(collective, x, op)
 
     def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> AsyncWork:
         return self._p2p("send", tensors, peer, tag)

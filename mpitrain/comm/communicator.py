@@ -20,7 +20,7 @@ from mpitrain.comm.autograd_dispatch import autograd_for, check_bound
 from mpitrain.comm.lanes import Bound, GroupLane, Spare
 from mpitrain.errors import UsageError
 from mpitrain.executors.devices import device
-from mpitrain.executors.engine.caller import Caller
+from mpitrain.executors.engine.caller import Caller, repeat_key
 from mpitrain.executors.engine.control import Control
 from mpitrain.executors.engine.lane import Lane, Work
 from mpitrain.executors.engine.out_of_place import with_chunks
@@ -159,7 +159,7 @@ class Communicator:
 
         The first `len(x) % size` chunks have one extra element. The rest of `x` becomes undefined.
         """
-        key = "reduce_scatter", op, 0
+        key = repeat_key("reduce_scatter", op, 0)
         if getattr(x, "ndim", 0) == 1 and (
                 done := self.caller.repeat(self.default_lane, x, key, algorithm, async_op)):
             lo, hi = chunk_bounds(x.shape[0], self.size)[self.rank:self.rank + 2]
@@ -234,7 +234,7 @@ class Communicator:
 
     def broadcast(self, x, root=0, algorithm="auto", async_op=False):
         """Overwrite `x` in place with that of rank `root`, and return it."""
-        key = "broadcast", None, root
+        key = repeat_key("broadcast", None, root)
         if done := self.caller.repeat(self.default_lane, x, key, algorithm, async_op):
             return done if async_op else x
         if getattr(x, "requires_grad", type(x) in (list, tuple)) and (passing := autograd_for(x)):

@@ -4,10 +4,13 @@ Replace `import horovod.torch as hvd` by `import mpitrain.horovod as hvd`.
 """
 
 from types import ModuleType as _Module
+from typing import TYPE_CHECKING as _TYPE_CHECKING
 
 from torch.distributed import DistBackendError as _BackendError
 
 from mpitrain.batch_norm import SyncBatchNorm as SyncBatchNorm
+from mpitrain.horovod import elastic as elastic
+from mpitrain.horovod import missing as _missing
 from mpitrain.horovod.compression import Compression as Compression
 from mpitrain.horovod.mpi_ops import Adasum as Adasum
 from mpitrain.horovod.mpi_ops import Average as Average
@@ -74,3 +77,9 @@ from mpitrain.horovod.state import broadcast_parameters as broadcast_parameters
 
 HorovodInternalError = _BackendError  # a RuntimeError, which process groups raise already
 __all__ = [name for name in dir() if name[0] != "_" and not isinstance(globals()[name], _Module)]
+__all__ += ["elastic"]
+
+if not _TYPE_CHECKING:  # a type checker would accept every name
+
+    def __getattr__(name: str) -> object:
+        _missing.refuse(__name__, name)

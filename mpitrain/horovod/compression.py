@@ -1,6 +1,6 @@
 """Horovod's tensor compressors."""
 
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
@@ -41,6 +41,36 @@ class Compression:
 
     none = NoneCompressor
     fp16 = FP16Compressor
+
+
+class Encoding(NamedTuple):
+    """How an optimizer's gradients are reduced. The methods need a built-in `compression`."""
+
+    compression: TensorCompressor
+    op: str
+    predivide: float
+
+    @property
+    def engine_op(self) -> str:
+        return "mean" if self.op == "Average" else "sum"
+
+    @property
+    def is_plain(self) -> bool:
+        return self.compression is Compression.none and self.predivide == 1
+
+    def dtype_for(self, x: torch.Tensor) -> torch.dtype:
+        """Return the dtype in which `x` is sent."""
+        is_narrowed = self.compression is Compression.fp16 and x.is_floating_point()
+        return torch.float16 if is_narrowed else x.dtype
+
+    def encode(self, x: torch.Tensor) -> torch.Tensor:
+        """Return a copy of `x` to reduce."""
+        flat = x.to(self.dtype_for(x), copy=True)
+        return flat if self.predivide == 1 else flat.mul_(1 / self.predivide)
+
+    def decode(self, flat: torch.Tensor, x: torch.Tensor) -> None:
+        """Put the reduced copy into `x`."""
+        x.copy_(flat if self.predivide == 1 else flat.mul_(self.predivide))
 
 
 def check_compression(compression: Any) -> None:

@@ -12,7 +12,8 @@ from torch import Tensor
 
 from mpitrain.errors import UsageError
 from mpitrain.horovod.compression import Compression, TensorCompressor, check_compression
-from mpitrain.horovod.negotiation import OPS, Handle, OpRequest
+from mpitrain.horovod.negotiation import Handle, OpRequest
+from mpitrain.horovod.operations import OPS
 from mpitrain.horovod.process_sets import ProcessSet
 from mpitrain.horovod.process_sets import global_process_set as WORLD  # the default everywhere
 from mpitrain.utils.torch_compat import never_compile
@@ -41,6 +42,11 @@ def join(device: int = -1) -> int:
 def barrier(process_set: ProcessSet = WORLD) -> None:
     """Wait for all ranks."""
     synchronize(_enqueue("barrier", None, [], (), process_set))
+
+
+def discard_buckets(process_set: ProcessSet) -> None:
+    """Complete the buckets that optimizers have in flight, and drop the results."""
+    synchronize(_enqueue("discard_buckets", "buckets in flight", [], (), process_set))
 
 
 def grouped_allreduce_async_(
@@ -136,6 +142,11 @@ def sparse_allreduce_async(
     return wait
 
 
+def without_sparse_suffix(name: str) -> str:
+    """Return the name from which `sparse_allreduce_async` has made that of a request."""
+    return name.removesuffix(" (indices)").removesuffix(" (values)")
+
+
 def grouped_allgather_async(
     tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = WORLD
 ) -> Handle:
@@ -219,7 +230,7 @@ def alltoall_async(
     if splits is None and rows % size:
         raise UsageError(f"alltoall: {rows} rows are not divisible by {size} ranks; pass splits")
     counts = torch.as_tensor([rows // size] * size if splits is None else splits)
-    if len(counts) != size or int(counts.sum()) != rows:
+    if counts.shape != (size,) or sum(counts.tolist()) != rows:
         raise UsageError(f"alltoall: splits={counts.tolist()} for {rows} rows and {size} ranks")
     handle = _enqueue("alltoall", name, [tensor, counts.long().cpu()], (), process_set)
     return _first(handle) if splits is None else handle
@@ -263,8 +274,7 @@ def grouped_reducescatter_async(
             f"reducescatter: op={op!r} needs whole tensors; use allreduce, or {', '.join(OPS)}"
         )
     options = _resolve_op(None, op), float(prescale_factor), float(postscale_factor)
-    copies = [x.detach().clone() for x in tensors]
-    return _enqueue("reducescatter", name, copies, options, process_set)
+    return _enqueue("reducescatter", name, tensors, options, process_set)
 
 
 def grouped_reducescatter(

@@ -7,29 +7,22 @@ ranks exchange their requests and run the common ones. A rank that has joined co
 
 import zlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy
 import torch
-from torch.distributed import AllreduceOptions, ReduceOp
 
-from mpitrain.backend.work import translate_errors
-from mpitrain.errors import Disagreement
-from mpitrain.horovod.buckets import finish_step
+from mpitrain.backend.work import as_torch
+from mpitrain.errors import Disagreement, Error, UsageError
+from mpitrain.horovod.operations import TABLE, Tensors
 from mpitrain.utils.gpu_streams import SharedStreams
 
 if TYPE_CHECKING:
     from mpitrain.backend.process_group import RankSetGroup
 
-Tensors = list[torch.Tensor]
-OPS = {
-    "Average": ReduceOp.AVG,
-    "Sum": ReduceOp.SUM,
-    "Min": ReduceOp.MIN,
-    "Max": ReduceOp.MAX,
-    "Product": ReduceOp.PRODUCT,
-}
 JOINED = -(1 << 40)  # below every digest, and below its negative
 
 
@@ -60,17 +53,28 @@ class Handle:
 
 
 class Negotiator:
-    """The queue of requests of one process set."""
+    """The queue of requests of one process set.
 
-    def __init__(self, group: RankSetGroup) -> None:
+    `on_standstill` gets the names for which ranks wait, if none is common. It may enqueue.
+    """
+
+    def __init__(self, group: RankSetGroup, on_standstill: Callable[[set[str]], None]) -> None:
         self.group = group
+        self._on_standstill = on_standstill
+        self._standstill: object = None  # the ranks' requests, if none was common the last time
         self._pending: dict[str, Handle] = {}
         self._streams = SharedStreams()  # a wait also runs the requests of other streams
         self._unnamed: Counter[str] = Counter()
         self._joined: set[int] = set()
         self._last_joined: set[int] = set()
-        self._max = AllreduceOptions()
-        self._max.reduceOp, self._max.asyncOp = ReduceOp(ReduceOp.MAX), False
+
+    @property
+    def has_joined_ranks(self) -> bool:
+        return bool(self._joined)
+
+    def is_pending(self, names: Iterable[str]) -> bool:
+        """Return whether this rank has a request of any of these names."""
+        return not self._pending.keys().isdisjoint(names)
 
     def enqueue(self, name: str | None, handle: Handle) -> Handle:
         if name is None:
@@ -109,23 +113,44 @@ class Negotiator:
 
     def _negotiate(self, joined: bool = False) -> bool:
         """Run what all ranks have requested; return whether some rank has not joined yet."""
+        try:
+            ready, any_joined = self._find_ready(joined)
+            for _, fused in groupby(map(self._take, ready or ()), key=_fusion_key):
+                self._run_fused(list(fused), any_joined)
+        except UsageError:
+            raise
+        except Error as error:
+            raise as_torch(error) from error
+        return ready is not None
+
+    def _find_ready(self, joined: bool) -> tuple[list[tuple[str, OpRequest]] | None, bool]:
+        """Return the result of `_intersect`, and whether some rank has joined."""
         requests = sorted((name, handle.request) for name, handle in self._pending.items())
         digest = zlib.crc32(repr(requests).encode())
-        summary = torch.tensor([JOINED, JOINED, 1] if joined else [digest, -digest, 0])
-        self.group.allreduce([summary], self._max).wait()
+        summary = numpy.array([JOINED, JOINED, 1] if joined else [digest, -digest, 0], numpy.int64)
+        self.group.run_on_array("all_reduce", summary, "max")
         largest, negated_smallest, any_joined = summary.tolist()
-        all_equal = largest == -negated_smallest and not any_joined
-        ready = requests if all_equal else self._intersect(None if joined else dict(requests))
-        for name, request in ready or ():
-            handle = self._pending.pop(name, None) or Handle(
-                request, [_zeros(shape, request) for shape in request.shapes]
-            )
-            # A rank that has joined has its zeros on the host, and all must use the same algorithm.
-            staged = any_joined or request.kind == "alltoall"
-            with self._streams:
-                handle.result = self._run(request, handle.tensors, staged)
+        if largest == -negated_smallest and not any_joined:
+            self._standstill = None
+            return requests, False
+        return self._intersect(None if joined else dict(requests)), bool(any_joined)
+
+    def _take(self, ready: tuple[str, OpRequest]) -> Handle:
+        name, request = ready
+        if name in self._pending:
+            return self._pending.pop(name)
+        return Handle(request, [_zeros(shape, request) for shape in request.shapes])
+
+    def _run_fused(self, handles: list[Handle], any_joined: bool) -> None:
+        """Run one request, or several all-reduces with the same options."""
+        request = handles[0].request
+        # A rank that has joined has its zeros on the host, and all must use the same algorithm.
+        staged = any_joined or request.kind == "alltoall"
+        with self._streams:
+            result = self._run(request, [x for handle in handles for x in handle.tensors], staged)
+        for handle in handles:
+            handle.result = handle.tensors if request.kind == "allreduce" else result
             handle.done = True
-        return ready is not None
 
     def _run(self, request: OpRequest, tensors: Tensors, staged: bool) -> Any:
         """Run an operation; if `staged`, on copies of device tensors in host memory."""
@@ -139,7 +164,6 @@ class Negotiator:
             return [x.copy_(result) for x, result in pairs]
         return type(results)(result.to(x.device) for x, result in pairs)
 
-    @translate_errors()
     def _intersect(
         self, requests: dict[str, OpRequest] | None
     ) -> list[tuple[str, OpRequest]] | None:
@@ -159,108 +183,20 @@ class Negotiator:
                         f"{name!r} is {active[first][name]} on rank {first} and "
                         f"{active[rank][name]} on rank {rank}"
                     )
-        if not names:
+        previous, self._standstill = self._standstill, None
+        if not names and gathered != previous:
+            self._standstill = gathered
+            if requests is not None:
+                self._on_standstill(set().union(*active.values()))
+        elif not names:
             waits = "; ".join(f"rank {r} for {sorted(active[r])[:3]}" for r in list(active)[:8])
             raise Disagreement(f"deadlock: the ranks wait for different operations: {waits}")
         return [(name, active[first][name]) for name in names]
 
 
+def _fusion_key(handle: Handle) -> object:
+    return handle.request.options if handle.request.kind == "allreduce" else handle
+
+
 def _zeros(shape: tuple[int, ...], request: OpRequest) -> torch.Tensor:
     return torch.zeros(shape, dtype=request.dtype, device="cpu")
-
-
-# The operations of TABLE. They may overwrite their inputs.
-def allreduce(
-    group: RankSetGroup, tensors: Tensors, op: str, prescale: float, postscale: float
-) -> Tensors:
-    scale(tensors, prescale)
-    if op == "Adasum":
-        for x in tensors:
-            x.copy_(_adasum(_gather_list(group, x)))
-    elif len(tensors) == 1:
-        group.allreduce(tensors, OPS[op]).wait()
-    else:
-        group.allreduce_coalesced(tensors, OPS[op]).wait()
-    scale(tensors, postscale)
-    return tensors
-
-
-def scale(tensors: Tensors, factor: float) -> None:
-    for x in tensors if factor != 1 else ():
-        x.copy_(x * factor)
-
-
-def _gather_list(group: RankSetGroup, x: torch.Tensor) -> Tensors:
-    gathered = [torch.empty_like(x) for _ in range(group.size())]
-    group.allgather([gathered], [x]).wait()
-    return gathered
-
-
-def _adasum(parts: Tensors) -> torch.Tensor:
-    """Reduce gradients pairwise: orthogonal ones are added, parallel ones averaged.
-
-    Source: Maleki et al., Scaling Distributed Training with Adaptive Summation (MLSys 2021).
-    """
-    while len(parts) > 1:
-        pairs = [_adasum_pair(*parts[i : i + 2]) for i in range(0, len(parts) - 1, 2)]
-        parts = pairs + parts[2 * len(pairs) :]
-    return parts[0]
-
-
-def _adasum_pair(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-    wide = a.double().reshape(-1), b.double().reshape(-1)
-    product, squares = float(wide[0] @ wide[1]), [float(x @ x) for x in wide]
-    weights = [1 - product / (2 * square) if square else 1.0 for square in squares]
-    return (weights[0] * wide[0] + weights[1] * wide[1]).to(a.dtype).view_as(a)
-
-
-def allgather(group: RankSetGroup, tensors: Tensors) -> Tensors:
-    """Concatenate each tensor along dimension 0, whose size may differ between ranks."""
-    rows = [x.tolist() for x in _gather_list(group, torch.tensor([len(x) for x in tensors]))]
-    outputs = []
-    for index, x in enumerate(tensors):
-        counts = [rank_rows[index] for rank_rows in rows]
-        output = x.new_empty((sum(counts), *x.shape[1:]))
-        group.allgather([list(output.split(counts))], [x]).wait()
-        outputs.append(output)
-    return outputs
-
-
-def broadcast(group: RankSetGroup, tensors: Tensors, root: int) -> Tensors:
-    for work in [group.broadcast([x], root) for x in tensors]:
-        work.wait()
-    return tensors
-
-
-def alltoall(group: RankSetGroup, tensors: Tensors) -> tuple[torch.Tensor, torch.Tensor]:
-    """Take [rows, send counts]; return the received rows and counts."""
-    x, splits = tensors
-    received = torch.stack(_gather_list(group, splits))[:, group.rank()].contiguous()
-    output = x.new_empty((int(received.sum()), *x.shape[1:]))
-    group.alltoall_base(output, x, received.tolist(), splits.tolist()).wait()
-    return output, received
-
-
-def reducescatter(
-    group: RankSetGroup, tensors: Tensors, op: str, prescale: float, postscale: float
-) -> Tensors:
-    """Return this rank's rows of each reduced tensor; the first ranks get any extra rows."""
-    scale(tensors, prescale)
-    results = []
-    for x in tensors:
-        parts = list(x.tensor_split(group.size()))
-        chunk = torch.empty_like(parts[group.rank()])
-        group.reduce_scatter([chunk], [parts], OPS[op]).wait()
-        results.append(chunk)
-    scale(results, postscale)
-    return results
-
-
-def barrier(group: RankSetGroup, tensors: Tensors) -> None:
-    """Do nothing: the negotiation has synchronized the ranks."""
-
-
-TABLE: dict[str, Callable[..., Any]] = {
-    call.__name__: call
-    for call in (allreduce, allgather, broadcast, alltoall, reducescatter, barrier, finish_step)
-}

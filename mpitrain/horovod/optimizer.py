@@ -2,7 +2,7 @@
 
 import contextlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -10,17 +10,22 @@ import torch
 from mpitrain.comm.replicas import keeping_param_groups
 from mpitrain.errors import UsageError
 from mpitrain.horovod import mpi_ops
-from mpitrain.horovod.compression import Compression, TensorCompressor, check_compression
-from mpitrain.horovod.overlap import Overlap, split_buckets
+from mpitrain.horovod.compression import (
+    Compression,
+    Encoding,
+    TensorCompressor,
+    check_compression,
+)
 from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
+from mpitrain.horovod.reducer import Named, Reducer
 from mpitrain.optim.double_reduction import DoubleReduction
 from mpitrain.optim.sync_batch_norm_check import SyncBatchNormCheck, track_layers
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
 from mpitrain.utils.log import get_logger
 from mpitrain.utils.optimizer_list import parameters_of
-from mpitrain.utils.torch_compat import gradient_dtype, never_compile
+from mpitrain.utils.torch_compat import never_compile
 
-FUSION_BYTES = 64 << 20  # bytes of gradients per all-reduce that is not overlapped
+PER_PARAMETER = "params", "param_names"  # the lists in a parameter group
 
 track_layers()  # at import, because the model may be built before `init`
 
@@ -39,12 +44,13 @@ def DistributedOptimizer(
 ) -> Any:
     """Wrap `optimizer` so that it steps on the gradients of all ranks.
 
-    From the second step on, gradients are all-reduced during backward, except with Adasum, a
-    custom compressor or sparse gradients. That takes up to twice the memory of the gradients.
-    `p.grad` is this rank's own gradient until `synchronize()` or `step()`.
+    `p.grad` is this rank's own gradient until `synchronize()` or `step()`. Between nodes and on
+    GPUs, copies of the gradients are all-reduced during backward, except with Adasum, a custom
+    compressor or sparse gradients. That takes up to twice the memory of the gradients.
 
     Args:
-        named_parameters: (name, parameter) pairs that cover the optimizer, or None.
+        named_parameters: (name, parameter) pairs that cover the optimizer. Gradients are matched
+            between the ranks by these names; with None, by their positions in the optimizer.
         backward_passes_per_step: how many backward passes accumulate gradients before a step.
         op: Average or Sum of the gradients, or Adasum of each rank's parameter updates.
         gradient_predivide_factor: the part of an average's division that precedes the sum.
@@ -72,14 +78,43 @@ def DistributedOptimizer(
     wrapped: Any = object.__new__(type(base.__name__, (mixin, base), {}))
     wrapped.__dict__.update(optimizer.__dict__)
     wrapped.__dict__.pop("step", None)  # a scheduler's wrapper of the original's step
-    wrapped._reducer = GradientReducer(compression, op, factor, sparse_as_dense, process_set)
+    names = {p: str(name) for name, p in named}
+    sparse_only = isinstance(optimizer, torch.optim.SparseAdam)
+    encoding = Encoding(compression, op, float(factor))
+    wrapped._reducer = Reducer(names, encoding, sparse_as_dense, sparse_only, process_set)
     wrapped.backward_passes_per_step = backward_passes_per_step
-    wrapped._reducer.attach(trainable_params(optimizer.param_groups), [p for _, p in named])
+    wrapped._attach()
     return wrapped
 
 
-def trainable_params(groups: Iterable[Mapping[str, Any]]) -> list[Any]:
-    return [p for group in groups for p in group["params"] if p.requires_grad]
+@contextlib.contextmanager
+def sorted_by_name(optimizer: Any) -> Iterator[list[list[str]]]:
+    """Sort the groups and their parameters meanwhile, so that state dicts match between ranks.
+
+    It yields the names in each group. Anything but an optimizer with names stays, and has none.
+    """
+    if not (isinstance(optimizer, DistributedMixin) and optimizer._reducer.names):
+        yield []
+        return
+    names = {id(p): name for name, p in _by_name(optimizer, optimizer._reducer.names).items()}
+    groups = list(optimizer.param_groups)
+    lists = [{key: group[key] for key in PER_PARAMETER if key in group} for group in groups]
+    for group, originals in zip(groups, lists, strict=True):
+        order = sorted(range(len(group["params"])), key=lambda i: names[id(group["params"][i])])
+        group.update({key: [items[i] for i in order] for key, items in originals.items()})
+    optimizer.param_groups.sort(key=lambda group: [names[id(p)] for p in group["params"][:1]])
+    try:
+        yield [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
+    finally:
+        for group, originals in zip(groups, lists, strict=True):
+            group.update(originals)
+        optimizer.param_groups[:] = groups
+
+
+def _by_name(optimizer: torch.optim.Optimizer, names: Mapping[Any, str]) -> Named:
+    """Return the parameters sorted by name; one without a name is called by its position."""
+    pairs = [(names.get(p, f"number {i}"), p) for i, p in enumerate(parameters_of(optimizer))]
+    return dict(sorted(pairs, key=lambda pair: (len(pair[0]), pair[0])))
 
 
 def _check_names(optimizer: torch.optim.Optimizer, named: list[Any]) -> None:
@@ -93,97 +128,45 @@ def _check_names(optimizer: torch.optim.Optimizer, named: list[Any]) -> None:
         raise UsageError(f"named_parameters lacks {len(missing)} of the optimizer's parameters")
 
 
-class GradientReducer:
-    """Reduces the gradients of one optimizer over a process set."""
-
-    def __init__(
-        self, compression: Any, op: str, predivide: float, as_dense: bool, process_set: ProcessSet
-    ) -> None:
-        self.skip = False  # inside `skip_synchronize`
-        self.op, self.process_set = op, process_set
-        self._compression, self._sparse_as_dense = compression, as_dense
-        factors = {"prescale_factor": 1 / predivide, "postscale_factor": predivide}
-        self._options = {"op": op, "process_set": process_set, **factors}
-        # A custom compressor may have state or communicate, so it runs once per tensor and step.
-        overlaps = op != mpi_ops.Adasum and compression in (Compression.none, Compression.fp16)
-        self._overlap = Overlap(compression, op, predivide, process_set) if overlaps else None
-        self._double_reduction: DoubleReduction | None = None
-        self._norms: SyncBatchNormCheck | None = None
-
-    def attach(self, params: list[Any], model_params: Iterable[Any] = ()) -> None:
-        """Hook `params`, if this rank is known to reduce them with others. Local."""
-        members = self.process_set
-        registered = is_initialized() and members.process_set_id is not None
-        if registered and members.included() and members.size() > 1:
-            name, ranks = "hvd.DistributedOptimizer", members.ranks or []
-            self._double_reduction = DoubleReduction(name, params, ranks, members.rank())
-            self._norms = SyncBatchNormCheck([*params, *model_params])
-            if self._overlap is not None:
-                self._overlap.attach(params)
-
-    @torch.no_grad()
-    def prepare(self, params: list[Any], sparse_only: bool) -> None:
-        """Fill in missing gradients with zeros, and apply `sparse_as_dense`.
-
-        `sparse_only` is for an optimizer that rejects dense gradients. The others give the same
-        result with dense ones, and most reject sparse ones.
-        """
-        for p in params:
-            if p.grad is None:
-                zeros = torch.zeros_like(p, dtype=gradient_dtype(p))
-                p.grad = zeros.to_sparse(1) if sparse_only else zeros
-            elif p.grad.is_sparse and self._sparse_as_dense and not sparse_only:
-                p.grad = p.grad.to_dense()
-
-    @torch.no_grad()
-    def reduce_gradients(self, params: list[Any], passes: int = 1) -> None:
-        """Reduce the gradients; each keeps its layout."""
-        dense_params = [p for p in params if not p.grad.is_sparse]
-        if self._overlap is not None:
-            self._overlap.passes = passes
-            dense_params = self._overlap.reduce(dense_params)
-        self.reduce([p.grad for p in dense_params])
-        for p in params:
-            if p.grad.is_sparse and self._sparse_as_dense:
-                dense = p.grad.to_dense()
-                self.reduce([dense])
-                p.grad = dense.to_sparse()
-            elif p.grad.is_sparse:
-                p.grad = mpi_ops.sparse_allreduce_async(p.grad, None, self.op, self.process_set)()
-
-    def reduce(self, tensors: list[torch.Tensor]) -> None:
-        """Reduce dense tensors in place."""
-        for bucket in split_buckets(tensors, FUSION_BYTES):
-            compressed, contexts = zip(*map(self._compression.compress, bucket), strict=True)
-            results = mpi_ops.grouped_allreduce_(compressed, **self._options)
-            for x, result, ctx in zip(bucket, results, contexts, strict=True):
-                x.copy_(self._compression.decompress(result, ctx))
-
-    def reduce_loss(self, loss: Any) -> Any:
-        """Reduce a scalar loss like the gradients; return anything else unchanged."""
-        if isinstance(loss, float):
-            return self.reduce_loss(torch.tensor(loss, dtype=torch.float64)).item()
-        if torch.is_tensor(loss) and loss.numel() == 1:
-            return mpi_ops.allreduce(loss.detach(), **self._options)
-        return loss
-
-
 class DistributedMixin(torch.optim.Optimizer):
     """The methods that DistributedOptimizer adds to the class of an optimizer."""
 
-    _reducer: GradientReducer
-    backward_passes_per_step: int
+    _reducer: Reducer
+    _skips = False  # inside `skip_synchronize`
+    _trainable: tuple[object, Named] = None, {}  # the ids of those parameters, and they by name
+
+    @property
+    def backward_passes_per_step(self) -> float:
+        return self._reducer.passes
+
+    @backward_passes_per_step.setter
+    def backward_passes_per_step(self, passes: float) -> None:
+        self._reducer.passes = passes
+
+    def _attach(self) -> None:
+        """Hook the parameters, if this rank is known to reduce them with others. Local."""
+        members = self._reducer.process_set
+        registered = is_initialized() and members.process_set_id is not None
+        if registered and members.included() and members.size() > 1:
+            params = [p for p in parameters_of(self) if p.requires_grad]
+            name, ranks = "hvd.DistributedOptimizer", members.ranks or []
+            self._double_reduction = DoubleReduction(name, params, ranks, members.rank())
+            self._norms = SyncBatchNormCheck([*params, *self._reducer.names])
+            if not isinstance(self, AdasumMixin):
+                self._reducer.attach(self._named_trainable())
+
+    def _named_trainable(self) -> Named:
+        ids = [p.requires_grad and id(p) for p in parameters_of(self)]
+        if ids != self._trainable[0]:
+            named = _by_name(self, self._reducer.names)
+            self._trainable = ids, {name: p for name, p in named.items() if p.requires_grad}
+        return self._trainable[1]
 
     @never_compile
     def synchronize(self) -> None:
         """Reduce the gradients before `step`, for example to clip them."""
         if self._reducer.process_set.size() > 1:
-            self._reducer.reduce_gradients(self._prepare_gradients(), self.backward_passes_per_step)
-
-    def _prepare_gradients(self) -> list[Any]:
-        params = trainable_params(self.param_groups)
-        self._reducer.prepare(params, isinstance(self, torch.optim.SparseAdam))
-        return params
+            self._reducer.synchronize(self._named_trainable())
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state; a scheduler created before wrapping stays in effect."""
@@ -193,11 +176,11 @@ class DistributedMixin(torch.optim.Optimizer):
     @contextlib.contextmanager
     def skip_synchronize(self) -> Iterator[None]:
         """Make `step` use the gradients without reducing them."""
-        self._reducer.skip = True
+        self._skips = True
         try:
             yield
         finally:
-            self._reducer.skip = False
+            self._skips = False
 
     @pauses_compiler
     def step(self, closure: Any = None) -> Any:
@@ -207,7 +190,7 @@ class DistributedMixin(torch.optim.Optimizer):
         loss, so that a line search decides alike on all ranks; `step` returns this rank's own.
         """
         local_step = as_called(super().step)
-        if self._reducer.skip or self._reducer.process_set.size() == 1:
+        if self._skips or self._reducer.process_set.size() == 1:
             return local_step(closure)
         if closure is None:
             self.synchronize()
@@ -242,7 +225,9 @@ class AdasumMixin(DistributedMixin):
         """Keep the gradients local, but share an overflow: a GradScaler must skip on all ranks."""
         if self._reducer.process_set.size() == 1:
             return
-        gradients = [p.grad for p in self._prepare_gradients()]
+        params = self._named_trainable().values()
+        self._reducer.prepare(params)
+        gradients = [p.grad for p in params]
         values = (x.coalesce().values() if x.is_sparse else x for x in gradients)
         overflow = torch.tensor(int(not all(x.isfinite().all() for x in values)))
         if mpi_ops.allreduce(overflow, op=mpi_ops.Sum, process_set=self._reducer.process_set):
@@ -255,11 +240,14 @@ class AdasumMixin(DistributedMixin):
         local_step = as_called(super(DistributedMixin, self).step)
         if self._reducer.process_set.size() == 1:
             return local_step(closure)
-        params = trainable_params(self.param_groups) if closure else self._prepare_gradients()
-        starts = [p.detach().clone() for p in params]
+        named = self._named_trainable()
+        if closure is None:
+            self._reducer.prepare(named.values())
+        starts = [p.detach().clone() for p in named.values()]
         loss = local_step(closure)
-        updates = [p.detach().sub_(start) for p, start in zip(params, starts, strict=True)]
-        self._reducer.reduce(updates)
+        updates = [p.detach().sub_(start) for p, start in zip(named.values(), starts, strict=True)]
+        for wait in list(map(self._reducer.request_dense, named, updates)):
+            wait()
         for update, start in zip(updates, starts, strict=True):
             update.add_(start)
         return loss

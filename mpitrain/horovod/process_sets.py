@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Sequence
 from numbers import Integral
 from typing import Any
+from weakref import WeakValueDictionary
 
 from mpitrain.comm import world
 from mpitrain.errors import UsageError
@@ -34,6 +35,7 @@ class ProcessSet:
         self._ranks = None if members is None or _is_mpi_comm(members) else sorted(members)
         self.process_set_id: int | None = None
         self._negotiator: Negotiator | None = None
+        self.reducers: WeakValueDictionary[int, Any] = WeakValueDictionary()  # of its optimizers
 
     def __repr__(self) -> str:
         return f"ProcessSet({'all ranks' if self is global_process_set else self.ranks})"
@@ -65,10 +67,14 @@ class ProcessSet:
 
         everyone = get_world()
         if self._ranks is None:
-            self._negotiator = Negotiator(RankSetGroup(everyone, "horovod"))
+            self._negotiator = Negotiator(RankSetGroup(everyone, "horovod"), self._offer_gradients)
         elif everyone.comm.rank in self._ranks:
             subset = acquire_subset(everyone, self._ranks, None)
-            self._negotiator = Negotiator(RankSetGroup(subset, "horovod"))
+            self._negotiator = Negotiator(RankSetGroup(subset, "horovod"), self._offer_gradients)
+
+    def _offer_gradients(self, awaited: set[str]) -> None:
+        for reducer in list(self.reducers.values()):
+            reducer.offer(awaited)
 
     def close(self) -> None:
         if self._negotiator is not None and self._ranks is not None:

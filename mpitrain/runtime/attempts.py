@@ -55,6 +55,11 @@ def is_obsolete_rank() -> bool:
     return own is not None and own.is_superseded()
 
 
+def state_folder(run_dir: str | Path, job: str) -> Path:
+    """Return where the ranks keep what only later attempts need. The launcher removes it."""
+    return Path(run_dir, f"restart-state-{job}")
+
+
 def record(run_dir: str | Path, event: str, **details: Any) -> None:
     """Append a line to the history. A full disk does not end the job."""
     line = json.dumps({"event": event, "time": round(time.time(), 3), **details}).encode() + b"\n"

@@ -14,15 +14,17 @@ class BSP:
     that the host is ahead of a device by one pass at most, and as much memory is held.
     NCCL holds none, and the host does not wait for it.
     probes: a `MeteredComm`, which counts the parts without a bucket: those that autotuning times.
+    op: of the all-reduce; Horovod's optimizer may want the sum.
     """
 
     residuals = None
 
-    def __init__(self, lane, algorithm="auto", flags=None, probes=None):
+    def __init__(self, lane, algorithm="auto", flags=None, probes=None, op="mean"):
         self.lane = lane
         self.algorithm = algorithm
         self.flags = flags or lane
         self._probes = probes
+        self._op = op
 
     def begin(self, arena, adds):
         """A pass of the parts of `arena` begins: nothing is kept of the last one."""
@@ -37,13 +39,13 @@ class BSP:
         bound = part.bound.get("all_reduce")
         if bound is None:
             lane = self.flags if part.bucket and not part.bucket.slots else self.lane
-            bound = part.bound["all_reduce"] = lane.bind("all_reduce", part.span, "mean",
+            bound = part.bound["all_reduce"] = lane.bind("all_reduce", part.span, self._op,
                                                          self.algorithm, what=part.what)
         return bound.start()
 
     def start_on(self, part, values):
         """Launch the all-reduce of `values`, which are laid out like `part.span`."""
-        return self.lane.all_reduce(values, "mean", self.algorithm, what=part.what)
+        return self.lane.all_reduce(values, self._op, self.algorithm, what=part.what)
 
     def scatter(self, part):
         """Submit the first half: the mean of this rank's chunk of `part.bounds`."""

@@ -6,6 +6,7 @@ on an unreachable node can no longer commit a checkpoint. The outcome is that of
 
 import argparse
 import contextlib
+import shutil
 import signal
 import uuid
 from collections.abc import Iterator, Sequence
@@ -63,6 +64,7 @@ class Launch:
                 if self._standby:
                     self._standby.discard()
                 self._placement.finish(run_dir, self._job_id, self._failed)
+                shutil.rmtree(attempts.state_folder(run_dir, self._job_id), ignore_errors=True)
 
     def _stage_environment(self, run_dir: Path) -> int:
         """Stage the Python environment; return 0, or the exit code if no ranks are to start."""

@@ -88,7 +88,7 @@ class Caller:
     def repeat(self, lane, x, op, algorithm, asynchronous, what=None):
         """Do to `x` in place what `run` or `start` has done to one like it before; else None.
 
-        op: that of an all-reduce, or (collective, op, root) of another with the default bounds.
+        op: the `repeat_key` of the collective.
         Return the Work, or True. Half of what a short call takes is to look at its operand: here no
         more is than may differ.
         """
@@ -117,7 +117,7 @@ class Caller:
         if (call.plan and span.settle is None and lane.twin is None and bounds is None
                 and span.count and span.dtype.kind != "complex"):
             x = span.owner
-            op = op if collective == "all_reduce" else (collective, op, root)
+            op = repeat_key(collective, op, root)
             if self.engine.again is not None and type(x).__module__ == "torch":
                 self.engine.again.know_tensors(type(x))
             self._like[lane, x.dtype, x.nbytes, op, algorithm] = (call, address_in(x),
@@ -428,6 +428,11 @@ class Caller:
         if reason:
             raise UsageError(f"algorithm={algorithm!r}: {reason}")
         return algorithm
+
+
+def repeat_key(collective, op, root):
+    """Return what stands for a collective with the default bounds in `Caller.repeat`."""
+    return op if collective == "all_reduce" else (collective, op, root)
 
 
 def _footprint(plan):

@@ -1,18 +1,18 @@
 """The channels on which optimizers all-reduce their buckets without negotiating first.
 
 A rank launches the buckets of a step in one fixed order, without knowing whether the others will:
-they may have joined, or may never run this backward. `finish_step` is the negotiated operation
-after which all ranks have launched equally many. A rank that lags behind launches zeros.
+they may have joined, or may never run this backward. After `BucketQueue.finish`, all ranks have
+launched equally many.
 """
 
 import math
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import numpy
 import torch
 
-from mpitrain.backend.work import translate_errors
 from mpitrain.runtime.exit_hooks import on_shutdown
 
 ABSENT, VALID, OUTDATED = 0, 1, 2  # the status of a bucket; the maximum over the ranks counts
@@ -37,35 +37,47 @@ class BucketQueue:
         self.op = "mean"
         self.formats: list[tuple[int, torch.dtype, torch.device]] = []  # of each bucket, as sent
         self.launched: list[Launched] = []
+        self.was_wasted = False  # some bucket of this step was sent in vain
 
-    def is_open(self) -> bool:
-        """Whether a further bucket can be launched in this step."""
-        return len(self.launched) < len(self.formats) and self._engine.broken is None
+    def is_next(self, number: int) -> bool:
+        """Return whether the bucket of this number can be launched now."""
+        return number == len(self.launched) < len(self.formats) and self._engine.broken is None
 
     def launch(self, flat: torch.Tensor, snapshot: torch.Tensor | None = None) -> None:
         work = self.channel.all_reduce(flat, self.op, what=f"bucket {len(self.launched)}")
         work.awaited_until = math.inf  # the timeout starts when this rank waits for it
         self.launched.append(Launched(work, flat, snapshot))
 
-    def finish(self, comm: Any, valid: torch.Tensor) -> list[Launched | None]:
-        """Return the buckets in flight, with None for one that is of no use. Collective.
+    def finish(
+        self, comm: Any, statuses: Sequence[int], launch: Callable[[int], None]
+    ) -> dict[int, Launched]:
+        """Return by number the buckets in flight that are valid on all ranks. Collective.
 
-        `valid` has the status of each bucket; a launched one that is ABSENT counts as OUTDATED.
+        Args:
+            statuses: Of the buckets that this rank has launched.
+            launch: Launches the bucket of a number, if only other ranks have.
         """
-        own = valid[: len(self.launched)]
-        own[own == ABSENT] = OUTDATED
-        statuses = [status for status in comm.all_reduce(valid, "max").tolist() if status]
-        lagging = self.formats[len(self.launched) : len(statuses)]
-        for count, dtype, device in lagging:
-            self.launch(torch.zeros(count, dtype=dtype, device=device))
+        agreed = numpy.full(len(self.formats), ABSENT, numpy.int8)
+        agreed[: len(statuses)] = statuses
+        statuses = [status for status in comm.all_reduce(agreed, "max").tolist() if status]
+        for number in range(len(self.launched), len(statuses)):
+            launch(number)
         launched, self.launched = self.launched, []
         for bucket, status in zip(launched, statuses, strict=True):
-            if lagging or status == OUTDATED:  # nobody else will wait for it
+            if status == OUTDATED:  # nobody else will wait for it
                 bucket.work.wait()
-        return [b if s == VALID else None for b, s in zip(launched, statuses, strict=True)]
+                self.was_wasted = True
+        return {n: bucket for n, bucket in enumerate(launched) if statuses[n] == VALID}
 
-    def no_status(self) -> torch.Tensor:
-        return torch.full((len(self.formats),), ABSENT, device="cpu")
+    def discard(self, comm: Any) -> None:
+        """Complete the buckets in flight, with zeros where this rank lags behind. Collective."""
+
+        def launch_zeros(number: int) -> None:
+            count, dtype, device = self.formats[number]
+            self.launch(torch.zeros(count, dtype=dtype, device=device))
+
+        if self.formats:
+            self.finish(comm, [OUTDATED] * len(self.launched), launch_zeros)
 
 
 class Queues:
@@ -80,12 +92,12 @@ class Queues:
         """Complete what a backward after the last step has launched, perhaps on some ranks only."""
         comm = self._comm
         del _queues[comm]
-        if self.all:
+        if any(queue.formats for queue in self.all):
             if comm.engine.witness is not None:
                 comm.engine.witness.be_patient()  # as in `shutdown`: rank 0 may have work left
             comm.caller.meet(comm.setup_lane, "the end of the program")
         for queue in self.all:
-            queue.finish(comm, queue.no_status())
+            queue.discard(comm)
             queue.formats = []  # nothing is launched any more
 
 
@@ -98,8 +110,20 @@ def queues_of(comm: Any) -> list[BucketQueue]:
     return _queues[comm].all
 
 
-@translate_errors()
-def finish_step(group: Any, tensors: list[torch.Tensor], index: int, _: str) -> Any:
-    """Run `finish` of queue number `index`. The last option only has to be equal on all ranks."""
-    comm = group.rank_set.comm
-    return queues_of(comm)[index].finish(comm, tensors[0])
+def acquire_queue(comm: Any, owner: object, queue: BucketQueue | None) -> BucketQueue:
+    """Return an empty queue for `owner`, which has `queue` so far. Collective.
+
+    Without one, it gets that of an optimizer that all ranks have deleted, or a new one.
+    """
+    queues = queues_of(comm)
+    if queue is None:
+        unowned = numpy.array([*(each.owner() is None for each in queues), True])
+        index = comm.all_reduce(unowned, "min").argmax()
+        if index == len(queues):
+            queues.append(BucketQueue(comm))
+        queue = queues[index]
+    queue.discard(comm)
+    queue.formats = []
+    queue.was_wasted &= queue.owner() is owner
+    queue.owner = weakref.ref(owner)
+    return queue
