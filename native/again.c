@@ -12,6 +12,8 @@
 
 #include "exchange.h"
 
+#include <string.h>
+
 #define DEFINE(name) PyObject *s_##name;
 MT_NAMES(DEFINE)
 
@@ -213,33 +215,61 @@ static PyObject *again_repeat(PyObject *module, PyObject *const *args, Py_ssize_
     return PyObject_CallFunctionObjArgs(args[1], args[2], x, args[4], args[5], args[6], what, NULL);
 }
 
-/* Return the table of equal blocks for the exchange of `again`, as bytes; NULL if the output has
- * another length, or overlaps the input. Only an all-gather may have its input in its own block. */
-static PyObject *equal_blocks(Again *again, char *input, int64_t given, char *output, int64_t room)
+/* Return where the block of `rank` begins in the operand that has all blocks, in bytes. */
+static int64_t offset_of(const struct mt_call *call, int64_t rank)
+{
+    const struct mt_exchange *what = call->exchange;
+    return what->itemsize * (what->bounds ? what->bounds[rank]
+                                          : what->count / call->slots->size * rank);
+}
+
+/* Copy the sources of `table`: the rank's own to its target, and any others to `spare`. */
+static void copy_sources(const struct mt_call *call, int64_t *table, char *spare)
+{
+    int64_t size = call->slots->size, rank = call->slots->rank;
+    for (int64_t j = 0; j < size; j++) {
+        int64_t nbytes = table[MT_SENT * size + j], *source = table + MT_SOURCES * size + j;
+        if (j != rank && call->exchange->collective == MT_ALL_GATHER) continue;
+        char *copy = j == rank ? (char *)(intptr_t)table[MT_TARGETS * size + j] : spare;
+        if (*source != (intptr_t)copy) memcpy(copy, (void *)(intptr_t)*source, (size_t)nbytes);
+        *source = (intptr_t)copy;
+        if (j != rank) spare += nbytes;
+    }
+}
+
+/* Return the table of blocks for the exchange of `again`, as bytes; NULL if the output has another
+ * length, or overlaps the input. Only an all-gather may have its input in its own block. With
+ * `copies`, the input is not read after this returns. */
+static PyObject *make_table(Again *again, char *input, int64_t given, char *output, int64_t room,
+                            int copies)
 {
     const struct mt_call *call = ((Entry *)again->held[ENTRY])->call;
-    int64_t size = call->slots->size, collective = call->exchange->collective;
-    int64_t block = call->exchange->count * call->exchange->itemsize / size;
-    int gathers = collective == MT_ALL_GATHER, reduces = collective == MT_REDUCE_SCATTER;
+    int64_t size = call->slots->size, rank = call->slots->rank;
+    int gathers = call->exchange->collective == MT_ALL_GATHER;
+    int reduces = call->exchange->collective == MT_REDUCE_SCATTER;
+    int64_t own = offset_of(call, rank + 1) - offset_of(call, rank);
+    int64_t rows = MT_MISMATCH * size * (int64_t)sizeof(int64_t);
+    int64_t head = rows + (int64_t)sizeof(struct mt_mismatch), spare = copies ? given - own : 0;
     int overlaps = input < output + room && output < input + given;
-    if (room != (reduces ? block : size * block)) return NULL;
-    if (overlaps && !(gathers && input == output + call->slots->rank * block)) return NULL;
-    Py_ssize_t rows = MT_MISMATCH * size * (Py_ssize_t)sizeof(int64_t);
-    PyObject *made = PyBytes_FromStringAndSize(NULL, rows + (Py_ssize_t)sizeof(struct mt_mismatch));
+    if (room != (reduces ? own : offset_of(call, size)) || (copies && given > LARGE)) return NULL;
+    if (overlaps && !(gathers && input == output + offset_of(call, rank))) return NULL;
+    PyObject *made = PyBytes_FromStringAndSize(NULL, head + spare);
     if (!made) return NULL;
     int64_t *table = (int64_t *)(void *)PyBytes_AsString(made);
     for (int64_t j = 0; j < size; j++) {
-        table[MT_SOURCES * size + j] = (intptr_t)(input + (gathers ? 0 : j * block));
-        table[MT_TARGETS * size + j] = (intptr_t)(output + (reduces ? 0 : j * block));
-        table[MT_SENT * size + j] = table[MT_RECEIVED * size + j] = block;
+        int64_t at = offset_of(call, j);
+        table[MT_SOURCES * size + j] = (intptr_t)(input + (gathers ? 0 : at));
+        table[MT_TARGETS * size + j] = (intptr_t)(output + (reduces ? 0 : at));
+        table[MT_SENT * size + j] = table[MT_RECEIVED * size + j] = offset_of(call, j + 1) - at;
     }
     *(struct mt_mismatch *)(table + MT_MISMATCH * size) = (struct mt_mismatch){0};
+    if (copies) copy_sources(call, table, (char *)table + head);
     return made;
 }
 
-/* repeat_into(like, lane, x, output, key, algorithm, asynchronous): an exchange of equal blocks
- * from `x` into `output`, like an earlier one; see out_of_place.py. Return (True or the Work, the
- * table), or None if it is not to be done here. */
+/* repeat_into(like, lane, x, output, key, algorithm, asynchronous, copies): an exchange from `x`
+ * into `output`, like an earlier one; see out_of_place.py. Return (True or the Work, the table), or
+ * None if it is not to be done here. */
 static PyObject *again_repeat_into(PyObject *module, PyObject *const *args, Py_ssize_t n)
 {
     PyObject *x = args[2], *output = args[3], *table = NULL, *result = NULL;
@@ -253,7 +283,7 @@ static PyObject *again_repeat_into(PyObject *module, PyObject *const *args, Py_s
     Py_XDECREF(dtype);
     Py_XDECREF(other);
     if (again && Py_TYPE(again) == again_type)
-        table = equal_blocks((Again *)again, from, given, to, room);
+        table = make_table((Again *)again, from, given, to, room, args[7] == Py_True);
     PyObject *owner = table ? PyTuple_Pack(4, table, x, output, again) : NULL;
     if (!owner) {
         Py_XDECREF(table);

@@ -172,7 +172,10 @@ int mt_reduce_scatter_step(struct exchange *x)
     uint64_t k = s->seen + (uint64_t)x->k;
     int64_t width = strip_width(s), at = x->k * width;
     int64_t own = strip_of(x, s->rank, width);
-    char *target = target_of(x, s->rank) + at;
+    /* A large output is written once, past the cache: the sum is made in this rank's own strip. */
+    int streams = x->table && x->touched >= LARGE && mt_streaming_pays();
+    char *output = target_of(x, s->rank) + at;
+    char *target = streams ? give(s, s->rank, k) + s->rank * width : output;
     if (x->phase == GIVE) {
         for (int64_t j = 0; j < s->size; j++) {
             int64_t length = strip_of(x, j, width);
@@ -192,6 +195,7 @@ int mt_reduce_scatter_step(struct exchange *x)
     for (int64_t j = 0; j < s->size; j++)
         x->run.sources[j] = j == s->rank ? target : give(s, j, k) + s->rank * width;
     if (own) fold(x, s->rank, target, own);
+    copy_result(x, output, target, own);
     return next_chunk(x);
 }
 

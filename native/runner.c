@@ -38,6 +38,16 @@ static void fail(struct run *run, int error, int64_t peer, int64_t failing)
     mt_end(run, MT_FAILED);
 }
 
+static int64_t table_entry(const struct run *run, enum mt_row row, int64_t rank)
+{
+    return ((const int64_t *)(void *)run->buffer)[row * run->plan->size + rank];
+}
+
+static char *block(const struct run *run, enum mt_row row, int64_t rank)
+{
+    return (char *)(intptr_t)table_entry(run, row, rank);
+}
+
 /* Post the messages of the next round that has any, or end the run. */
 static void post_round(struct run *run)
 {
@@ -57,8 +67,10 @@ static void post_round(struct run *run)
     memset(run->ended, 0, (size_t)run->n);
     for (int64_t i = 0; i < run->n; i++) {
         const struct mt_message *message = plan->messages + round->receives + i;
-        char *memory = (message->scratch ? run->scratch : run->buffer) + message->offset;
         int sends = round->receives + i >= round->sends;
+        char *memory = message->scratch ? run->scratch : run->buffer;
+        if (plan->out_of_place) memory = block(run, sends ? MT_SOURCES : MT_TARGETS, message->peer);
+        memory += message->offset;
         int error = post(run->engine, sends ? mpi->isend : mpi->irecv, memory, message->nbytes,
                          message->peer, run, run->requests + i * mpi->request_size);
         if (error) {
@@ -181,6 +193,9 @@ struct mt_run *mt_start(struct mt_engine *engine, const struct mt_plan *plan, vo
         engine->folds->scalers[plan->dtype](buffer, plan->prescale, (double)plan->size);
     engine->active[engine->n_active++] = run;
     post_round(run);
+    int64_t own = plan->out_of_place ? table_entry(run, MT_SENT, plan->rank) : 0;
+    if (own) /* while the other blocks are in flight */
+        memcpy(block(run, MT_TARGETS, plan->rank), block(run, MT_SOURCES, plan->rank), (size_t)own);
     return &run->seen;
 }
 
@@ -295,14 +310,13 @@ struct mt_run *mt_again(struct mt_call *call)
     return call->left = finish(call->engine, start(call), call->seconds, call->spin);
 }
 
-/* Start the call, unless it has begun. Return the bytes of an exchange that is neither short nor
- * long, among ranks with cores of their own; else 0. */
-static int64_t start_medium(struct mt_call *call)
+/* Start the call, unless it has begun. Return whether it is an exchange that takes more than one
+ * step but is not long, among ranks with cores of their own. */
+static int start_medium(struct mt_call *call)
 {
     call->left = start(call);
     if (!call->left || !call->exchange || !(call->engine->sleep.polite > 0)) return 0;
-    int64_t nbytes = ((struct exchange *)call->left)->nbytes;
-    return nbytes > SHORT && nbytes <= MEDIUM ? nbytes : 0;
+    return !call->exchange->rests && ((struct exchange *)call->left)->nbytes <= MEDIUM;
 }
 
 struct mt_run *mt_begin(struct mt_call *call)
@@ -326,7 +340,8 @@ struct mt_run *mt_briefly(struct mt_call *call)
     if (has_failed(call)) return call->left;
     /* Going on in Python takes microseconds, in which the other ranks wait too. But the caller
      * holds the engine's lock, so stay only for an exchange that should end soon. */
-    double seconds = MOMENT + BYTE_TIME * (double)start_medium(call);
+    double seconds = MOMENT;
+    if (start_medium(call)) seconds += BYTE_TIME * (double)((struct exchange *)call->left)->nbytes;
     return call->left = finish(call->engine, call->left, seconds, seconds);
 }
 

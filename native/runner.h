@@ -51,6 +51,9 @@ struct mt_plan {
     int64_t scratch_nbytes;
     int64_t most_messages;      /* of any round */
     int64_t most_sources;       /* of any fold */
+    int64_t out_of_place;       /* non-zero: the buffer is an all-to-all's table (see slots.h), and
+                                 * a message's offset is in its peer's block */
+    int64_t rank;
 };
 
 enum mt_state { MT_ACTIVE, MT_DONE, MT_FAILED };

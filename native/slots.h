@@ -18,6 +18,7 @@ struct mt_exchange {
     int64_t prescale;       /* contributions are divided by it before they fold; 0: they are not */
     const int64_t *bounds;  /* size + 1 offsets in elements of the ranks' chunks; NULL: none */
     const int64_t *tree;    /* pairs (into, from) of ranks, in order; NULL: in the order of ranks */
+    int64_t rests;          /* whether no rank needs more of this one once it has begun */
     int64_t out_of_place;   /* non-zero: the buffer is a table of blocks */
 };
 

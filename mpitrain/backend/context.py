@@ -96,9 +96,13 @@ class Context:
         op: str | None = None,
         bounds: tuple[int, ...] | None = None,
     ) -> Launched:
-        """Launch a collective without copies, or return False: see `out_of_place.with_chunks`."""
-        channel, blocks = self.channel, self._blocks(opts)
-        return with_chunks(self.caller, channel, collective, own, whole, op, "auto", bounds, blocks)
+        """Launch a collective without copies, or return False: see `out_of_place.with_chunks`.
+
+        An asynchronous call does copy its input, so the program may reuse that at once.
+        """
+        is_async = opts.asyncOp
+        options = "auto", bounds, not is_async and self.timeout_of(opts) is None, is_async
+        return with_chunks(self.caller, self.channel, collective, own, whole, op, *options)
 
     def repeat_all_to_all(self, opts: Any, source: torch.Tensor, output: torch.Tensor) -> Launched:
         return all_to_all.repeat(self.caller, self.channel, source, output, self._blocks(opts))

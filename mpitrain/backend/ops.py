@@ -19,9 +19,9 @@ from mpitrain.backend.host_staging import in_stream_order, receive_buffer, to_ho
 from mpitrain.backend.matching import in_order, start_check
 from mpitrain.backend.work import AsyncWork, Finish, combine_works
 from mpitrain.errors import UsageError
-from mpitrain.executors.engine.all_to_all import uses_slots
+from mpitrain.executors.engine.all_to_all import uses_library, uses_slots
 from mpitrain.executors.engine.out_of_place import Blocks, overlap
-from mpitrain.executors.runners.dtypes import DTYPES
+from mpitrain.executors.runners.dtypes import DTYPES, OPS
 from mpitrain.executors.runners.spans import Span, check_one, empty_like, plain_span
 
 Tensors = Sequence[Tensor]
@@ -72,9 +72,14 @@ class Reduction(NamedTuple):
             output.copy_(result.view_as(output))
 
 
+_PLAIN = {name: Reduction(name) for name in OPS}
+
+
 def reduction(op: Any, dtype: torch.dtype, size: int) -> Reduction:
     """Return how `size` ranks reduce tensors of `dtype` with torch's `op`."""
     name = OP_NAMES[hash(op)]
+    if name in _PLAIN and dtype.is_floating_point and dtype not in WIDER:  # most calls
+        return _PLAIN[name]
     wide = WIDER.get(dtype, dtype)
     integral = not (dtype.is_floating_point or dtype.is_complex)
     if name in BITWISE:
@@ -193,12 +198,9 @@ def reduce_scatter_coalesced(
 def reduce_scatter_chunks(
     ctx: Context, output: Tensor, source: Tensor | list[Tensor], bounds: Bounds | None, opts: Any
 ) -> AsyncWork:
-    """Reduce the chunks of `source`, which stays unchanged. Without `bounds` they are equal.
-
-    An asynchronous call works on a copy: as with gloo, the program may reuse its input at once.
-    """
+    """Reduce the chunks of `source`, which stays unchanged. Without `bounds` they are equal."""
     how = reduction(opts.reduceOp, output.dtype, ctx.size)
-    if how.plain and not opts.asyncOp:
+    if how.plain:
         if work := ctx.start_with_chunks(opts, "reduce_scatter", output, source, how.op, bounds):
             return ctx.wrap(opts, work, [output])
     if isinstance(source, list):
@@ -216,9 +218,6 @@ def reduce_scatter_chunks(
     operand = how.operand(flat)
     if operand is flat and not isinstance(source, list):
         operand = empty_like(flat, flat.shape).copy_(flat.detach())
-    if how.plain:
-        if work := ctx.start_with_chunks(opts, "reduce_scatter", output, operand, how.op, bounds):
-            return ctx.wrap(opts, work, [output])
     work = ctx.start(opts, "reduce_scatter", operand, how.op, bounds=bounds)
     return ctx.wrap(opts, work, [output], lambda: how.store(operand[chunk], output))
 
@@ -240,13 +239,9 @@ def all_gather_single(ctx: Context, output: Tensor, source: Tensor, opts: Any) -
 def all_gather_chunks(
     ctx: Context, output: Tensor, source: Tensor, bounds: Bounds | None, opts: Any
 ) -> AsyncWork:
-    """Fill the chunks of `output`. Without `bounds` they are equal.
-
-    An asynchronous call first copies `source` there, so the program may reuse it at once.
-    """
-    if not opts.asyncOp:
-        if work := ctx.start_with_chunks(opts, "all_gather", source, output, None, bounds):
-            return ctx.wrap(opts, work, [output])
+    """Fill the chunks of `output`. Without `bounds` they are equal."""
+    if work := ctx.start_with_chunks(opts, "all_gather", source, output, None, bounds):
+        return ctx.wrap(opts, work, [output])
     _check_storage("all_gather", output)
     source = _flat_input("all_gather", source)
     buffer, finish = _output_buffer(output)
@@ -268,10 +263,7 @@ def all_gather(ctx: Context, outputs: Lists, sources: Tensors, opts: Any) -> Asy
             f"output list {_describe(chunks[ctx.rank])}"
         )
     bounds = bounds_of(chunks)
-    own = source
-    if opts.asyncOp and plain_span(source):  # the program may reuse it at once
-        own = chunks[ctx.rank].detach().copy_(source.view_as(chunks[ctx.rank]))
-    if work := ctx.start_with_chunks(opts, "all_gather", own, list(chunks), None, bounds):
+    if work := ctx.start_with_chunks(opts, "all_gather", source, list(chunks), None, bounds):
         return ctx.wrap(opts, work, list(chunks))
     flat = empty_like(source, (bounds[-1],))
     flat[bounds[ctx.rank] : bounds[ctx.rank + 1]] = _flat_input("all_gather", source)
@@ -349,6 +341,19 @@ def scatter(ctx: Context, outputs: Tensors, sources: Lists, opts: Any) -> AsyncW
 def all_to_all_single(
     ctx: Context, output: Tensor, source: Tensor, out_splits: Splits, in_splits: Splits, opts: Any
 ) -> AsyncWork:
+    return all_to_all_agreed(ctx, output, source, out_splits, in_splits, opts, compares=True)
+
+
+def all_to_all_agreed(
+    ctx: Context,
+    output: Tensor,
+    source: Tensor,
+    out_splits: Splits,
+    in_splits: Splits,
+    opts: Any,
+    compares: bool = False,
+) -> AsyncWork:
+    """Run `all_to_all_single` for ranks that know their dtypes and sizes to agree."""
     sent = row_bounds(ctx, source, in_splits, "input")
     received = row_bounds(ctx, output, out_splits, "output")
     equal = sent is None and received is None
@@ -363,13 +368,15 @@ def all_to_all_single(
     if not flat or overlap((flat,), (target,)):
         flat = _host_input(_flat_input("all_to_all", source), target)
     blocks = Blocks.of_span(flat, ctx.size, sent), Blocks.of_span(target, ctx.size, received)
-    return _all_to_all(ctx, *blocks, source.dtype, [output], finish, opts, equal)
+    check = _check_all_to_all(ctx, *blocks, source.dtype, opts) if compares else None
+    work = ctx.start_all_to_all(opts, *blocks, equal)
+    return ctx.wrap(opts, work, [output], in_order(check, finish))
 
 
 def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> AsyncWork:
     check_list(ctx, outputs, "output")
     check_list(ctx, sources, "input")
-    scattered = uses_slots(ctx.caller, ctx.channel)  # only then may the blocks lie anywhere
+    scattered = not uses_library(ctx.caller, ctx.channel)  # the blocks may lie anywhere
     finish = None
     target = Blocks.of_tensors(outputs) if scattered else None
     if target is None:
@@ -380,24 +387,22 @@ def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> A
         finish = in_stream_order(outputs[0], "all_to_all", fill)
         target = Blocks.of_span(_bytes_span(buffer), ctx.size, bounds)
     # The inputs of an asynchronous call are copied, so the program may reuse them at once.
-    source = Blocks.of_tensors(sources) if scattered and not opts.asyncOp else None
-    if source is None or overlap(source.spans, target.spans):
+    source = Blocks.of_tensors(sources) if scattered else None
+    if source is not None and (opts.asyncOp or overlap(source.spans, target.spans)):
+        source = source.copy()
+    if source is None:
         flat = torch.cat([_flat_input("all_to_all", x) for x in sources])
         span = _bytes_span(to_host(flat, "all_to_all"))
         source = Blocks.of_span(span, ctx.size, bounds_of(sources))
-    return _all_to_all(ctx, source, target, sources[0].dtype, list(outputs), finish, opts)
+    check = _check_all_to_all(ctx, source, target, sources[0].dtype, opts)
+    work = ctx.start_all_to_all(opts, source, target, equal=False)
+    return ctx.wrap(opts, work, list(outputs), in_order(check, finish))
 
 
-def _all_to_all(
-    ctx: Context,
-    source: Blocks,
-    target: Blocks,
-    dtype: torch.dtype,
-    outputs: list[Tensor],
-    finish: Finish,
-    opts: Any,
-    equal: bool = False,
-) -> AsyncWork:
+def _check_all_to_all(
+    ctx: Context, source: Blocks, target: Blocks, dtype: torch.dtype, opts: Any
+) -> Finish:
+    """Compare the ranks' arguments, as `start_check` does. The slots do that themselves."""
     itemsize, rank = source.dtype.itemsize, ctx.rank
     if source.nbytes[rank] != target.nbytes[rank] or itemsize != target.dtype.itemsize:
         own = [f"{x.nbytes[rank] // x.dtype.itemsize} of {x.dtype.name}" for x in (source, target)]
@@ -405,11 +410,10 @@ def _all_to_all(
             f"all_to_all: rank {rank} sends itself {own[0]} and expects {own[1]}; input and "
             "output must agree"
         )
-    if not uses_slots(ctx.caller, ctx.channel):
-        sent = [nbytes // itemsize for nbytes in source.nbytes]
-        expected = sum(target.nbytes) // itemsize
-        finish = in_order(start_check(ctx, opts, "all_to_all", dtype, sent, expected), finish)
-    return ctx.wrap(opts, ctx.start_all_to_all(opts, source, target, equal), outputs, finish)
+    if uses_slots(ctx.caller, ctx.channel):
+        return None
+    sent = [nbytes // itemsize for nbytes in source.nbytes]
+    return start_check(ctx, opts, "all_to_all", dtype, sent, sum(target.nbytes) // itemsize)
 
 
 def _host_input(flat: Tensor, target: Span) -> Span:

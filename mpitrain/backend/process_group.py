@@ -46,7 +46,8 @@ METHODS: dict[tuple[str, ...], tuple[Callable[..., AsyncWork], int, type]] = {
     ("alltoall",): (ops.all_to_all, 2, c10d.AllToAllOptions),
     ("all_to_all_single", "alltoall_base"): (ops.all_to_all_single, 4, c10d.AllToAllOptions),
     ("barrier",): (barrier, 0, c10d.BarrierOptions),
-    # Not torch's: unequal chunks of one tensor, for the Horovod API.
+    # Not torch's, but for the Horovod API.
+    ("all_to_all_agreed",): (ops.all_to_all_agreed, 4, c10d.AllToAllOptions),
     ("all_gather_chunks",): (ops.all_gather_chunks, 3, _ALL_GATHER),
     ("reduce_scatter_chunks",): (ops.reduce_scatter_chunks, 3, _REDUCE_SCATTER),
 }

@@ -7,6 +7,7 @@
 import contextlib
 import math
 import sys
+from itertools import accumulate
 
 import numpy
 
@@ -198,10 +199,13 @@ class Communicator:
                              "use all_gather")
         if getattr(x, "requires_grad", False) and (passing := autograd_for(x, in_place=False)):
             return passing.all_gather_v(self, x, algorithm, async_op)
-        rows = self.all_gather(numpy.array([x.shape[0]], numpy.int64))
-        ends = [0, *rows.cumsum().tolist()]
-        out = empty_like(x, (ends[-1], *x.shape[1:]))
-        width = math.prod(x.shape[1:])
+        rows, *rest = x.shape
+        all_rows = numpy.empty(self.size, numpy.int64)
+        self._gather(numpy.array([rows], numpy.int64), all_rows, slice(self.rank, self.rank + 1),
+                     "auto", False)
+        ends = [0, *accumulate(all_rows.tolist())]
+        out = empty_like(x, (ends[-1], *rest))
+        width = math.prod(rest)
         return self._gather(x, out, slice(*ends[self.rank:self.rank + 2]), algorithm, async_op,
                             tuple(end * width for end in ends))
 
@@ -211,6 +215,10 @@ class Communicator:
                                algorithm, bounds, not async_op):
             return done if async_op else out
         out[place] = x
+        key = repeat_key("all_gather", None, 0)
+        if not bounds and (
+                done := self.caller.repeat(self.default_lane, out, key, algorithm, async_op)):
+            return done if async_op else out
         return self._verb("all_gather", span_of(out, "all_gather"), None, algorithm, async_op, out,
                           bounds=bounds)
 

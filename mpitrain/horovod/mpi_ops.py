@@ -5,6 +5,7 @@ works in place; `grouped_` takes a list of tensors. The plain forms are differen
 """
 
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -152,7 +153,8 @@ def grouped_allgather_async(
 ) -> Handle:
     """Start `grouped_allgather`."""
     _check_rows("allgather", *tensors)
-    return _enqueue("allgather", name, tensors, (), process_set)
+    rows = tuple(x.shape[0] for x in tensors)
+    return _enqueue("allgather", name, tensors, (), process_set, rows=rows)
 
 
 def grouped_allgather(
@@ -226,14 +228,20 @@ def alltoall_async(
 ) -> Handle:
     """Start `alltoall`."""
     _check_rows("alltoall", tensor)
-    rows, size = len(tensor), process_set.size()
-    if splits is None and rows % size:
-        raise UsageError(f"alltoall: {rows} rows are not divisible by {size} ranks; pass splits")
-    counts = torch.as_tensor([rows // size] * size if splits is None else splits)
-    if counts.shape != (size,) or sum(counts.tolist()) != rows:
-        raise UsageError(f"alltoall: splits={counts.tolist()} for {rows} rows and {size} ranks")
-    handle = _enqueue("alltoall", name, [tensor, counts.long().cpu()], (), process_set)
-    return _first(handle) if splits is None else handle
+    rows, size = tensor.shape[0], process_set.size()
+    if splits is None:
+        if rows % size:
+            raise UsageError(f"alltoall: {size} ranks do not divide {rows} rows; pass splits")
+        counts = (rows // size,) * size
+        return _enqueue("alltoall", name, [tensor], (), process_set, itemgetter(0), counts)
+    counts = tuple(map(int, splits.tolist() if isinstance(splits, Tensor) else splits))
+    if len(counts) != size or sum(counts) != rows or min(counts) < 0:
+        raise UsageError(f"alltoall: splits={list(counts)} for {rows} rows and {size} ranks")
+    return _enqueue("alltoall", name, [tensor], (), process_set, _with_counts, counts)
+
+
+def _with_counts(result: list[Any]) -> tuple[Tensor, Tensor]:
+    return result[0], torch.tensor(result[1], device="cpu")
 
 
 def alltoall(
@@ -257,7 +265,7 @@ def alltoall(
         return [alltoall(grad, received, process_set=process_set)[0]]
 
     output = _differentiable(forward, backward, [tensor])[0]
-    return output if splits is None else (output, received)
+    return output if splits is None else _with_counts([output, received])
 
 
 def grouped_reducescatter_async(
@@ -332,12 +340,12 @@ def _enqueue(
     options: tuple[Any, ...],
     process_set: ProcessSet,
     finish: Callable[[Any], Any] | None = None,
+    rows: tuple[int, ...] = (),
 ) -> Handle:
     detached, negotiator = [x.detach() for x in tensors], process_set.negotiator
-    rows_vary = kind in ("allgather", "alltoall")
-    shapes = tuple((0, *x.shape[1:]) if rows_vary else tuple(x.shape) for x in detached)
+    shapes = tuple((0, *x.shape[1:]) if rows else tuple(x.shape) for x in detached)
     request = OpRequest(kind, detached[0].dtype if detached else None, shapes, options)
-    return negotiator.enqueue(name, Handle(request, detached, negotiator, finish))
+    return negotiator.enqueue(name, Handle(request, detached, negotiator, finish, rows))
 
 
 @never_compile

@@ -48,6 +48,7 @@ class Handle:
     tensors: list[torch.Tensor]
     negotiator: Any = None
     finish: Callable[[Any], Any] | None = None  # converts the result for the program
+    rows: tuple[int, ...] = ()  # of each tensor of an allgather; the splits of an alltoall
     done: bool = False
     result: Any = None
 
@@ -114,36 +115,43 @@ class Negotiator:
     def _negotiate(self, joined: bool = False) -> bool:
         """Run what all ranks have requested; return whether some rank has not joined yet."""
         try:
-            ready, any_joined = self._find_ready(joined)
+            ready, any_joined, same_rows = self._find_ready(joined)
             for _, fused in groupby(map(self._take, ready or ()), key=_fusion_key):
-                self._run_fused(list(fused), any_joined)
+                self._run_fused(list(fused), any_joined, same_rows)
         except UsageError:
             raise
         except Error as error:
             raise as_torch(error) from error
         return ready is not None
 
-    def _find_ready(self, joined: bool) -> tuple[list[tuple[str, OpRequest]] | None, bool]:
-        """Return the result of `_intersect`, and whether some rank has joined."""
+    def _find_ready(self, joined: bool) -> tuple[list[tuple[str, OpRequest]] | None, bool, bool]:
+        """Return `_intersect`'s result, whether a rank has joined, and if all rows are equal."""
         requests = sorted((name, handle.request) for name, handle in self._pending.items())
         digest = zlib.crc32(repr(requests).encode())
-        summary = numpy.array([JOINED, JOINED, 1] if joined else [digest, -digest, 0], numpy.int64)
+        rows = hash(tuple(self._pending[name].rows for name, _ in requests)) >> 1
+        numbers = [JOINED, JOINED, 1, 0, 0] if joined else [digest, -digest, 0, rows, -rows]
+        summary = numpy.array(numbers, numpy.int64)
         self.group.run_on_array("all_reduce", summary, "max")
-        largest, negated_smallest, any_joined = summary.tolist()
+        largest, negated_smallest, any_joined, most_rows, negated_rows = summary.tolist()
         if largest == -negated_smallest and not any_joined:
             self._standstill = None
-            return requests, False
-        return self._intersect(None if joined else dict(requests)), bool(any_joined)
+            return requests, False, most_rows == -negated_rows
+        return self._intersect(None if joined else dict(requests)), bool(any_joined), False
 
     def _take(self, ready: tuple[str, OpRequest]) -> Handle:
         name, request = ready
         if name in self._pending:
             return self._pending.pop(name)
-        return Handle(request, [_zeros(shape, request) for shape in request.shapes])
+        counts = {"allgather": len(request.shapes), "alltoall": self.group.size()}
+        count = counts.get(request.kind, 0)
+        return Handle(request, [_zeros(x, request) for x in request.shapes], rows=(0,) * count)
 
-    def _run_fused(self, handles: list[Handle], any_joined: bool) -> None:
+    def _run_fused(self, handles: list[Handle], any_joined: bool, same_rows: bool) -> None:
         """Run one request, or several all-reduces with the same options."""
-        request = handles[0].request
+        request, rows = handles[0].request, handles[0].rows
+        if rows:
+            table = [rows] * self.group.size() if same_rows else self._gather_rows(rows)
+            request = OpRequest(request.kind, request.dtype, request.shapes, (table,))
         # A rank that has joined has its zeros on the host, and all must use the same algorithm.
         staged = any_joined or request.kind == "alltoall"
         with self._streams:
@@ -152,6 +160,12 @@ class Negotiator:
             handle.result = handle.tensors if request.kind == "allreduce" else result
             handle.done = True
 
+    def _gather_rows(self, rows: tuple[int, ...]) -> Any:
+        table = numpy.zeros((self.group.size(), len(rows)), numpy.int64)
+        table[self.group.rank()] = rows
+        self.group.run_on_array("all_gather", table)
+        return table.tolist()
+
     def _run(self, request: OpRequest, tensors: Tensors, staged: bool) -> Any:
         """Run an operation; if `staged`, on copies of device tensors in host memory."""
         operation = TABLE[request.kind]
@@ -159,10 +173,10 @@ class Negotiator:
             return operation(self.group, tensors, *request.options)
         copies = [x.cpu() for x in tensors]
         results = operation(self.group, copies, *request.options)
-        pairs = zip(tensors, results, strict=True)
+        pairs = zip(tensors, results, strict=False)
         if results is copies:  # it works in place
             return [x.copy_(result) for x, result in pairs]
-        return type(results)(result.to(x.device) for x, result in pairs)
+        return [*(result.to(x.device) for x, result in pairs), *results[len(tensors) :]]
 
     def _intersect(
         self, requests: dict[str, OpRequest] | None

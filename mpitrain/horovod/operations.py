@@ -8,7 +8,6 @@ from functools import cache
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
-import numpy
 import torch
 from torch.distributed import ReduceOp, distributed_c10d
 
@@ -21,6 +20,7 @@ if TYPE_CHECKING:
     from mpitrain.backend.process_group import RankSetGroup
 
 Tensors = list[torch.Tensor]
+Table = Sequence[Sequence[int]]  # the `Handle.rows` of each rank
 OPS = {
     "Average": ReduceOp.AVG,
     "Sum": ReduceOp.SUM,
@@ -99,24 +99,16 @@ def _adasum_pair(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
     return (weights[0] * wide[0] + weights[1] * wide[1]).to(a.dtype).view_as(a)
 
 
-def allgather(group: RankSetGroup, tensors: Tensors) -> Tensors:
-    """Concatenate each tensor along dimension 0, whose size may differ between ranks."""
+def allgather(group: RankSetGroup, tensors: Tensors, table: Table = ()) -> Tensors:
+    """Concatenate each tensor along dimension 0. Rank r's tensor i has table[r][i] rows."""
     outputs = []
-    all_rows = _gather_numbers(group, [x.shape[0] for x in tensors]).T.tolist()
-    for x, rows in zip(tensors, all_rows, strict=True):
-        output = empty_like(x, (sum(rows), *x.shape[1:]))
-        bounds = _bounds(rows, x.shape[1:].numel())
+    for x, rows in zip(tensors, zip(*table, strict=True), strict=True):
+        shape = x.shape[1:]
+        output = empty_like(x, (sum(rows), *shape))
+        bounds = _bounds(rows, shape.numel())
         group.all_gather_chunks(output, x, bounds, blocking("Allgather")).wait()
         outputs.append(output)
     return outputs
-
-
-def _gather_numbers(group: RankSetGroup, numbers: list[int]) -> Any:
-    """Return an array with a row for each rank's `numbers`."""
-    table = numpy.zeros((group.size(), len(numbers)), numpy.int64)
-    table[group.rank()] = numbers
-    group.run_on_array("all_gather", table)
-    return table
 
 
 def _bounds(rows: Sequence[int], width: int) -> tuple[int, ...] | None:
@@ -130,15 +122,15 @@ def broadcast(group: RankSetGroup, tensors: Tensors, root: int) -> Tensors:
     return tensors
 
 
-def alltoall(group: RankSetGroup, tensors: Tensors) -> tuple[torch.Tensor, torch.Tensor]:
-    """Take [rows, send counts]; return the received rows and counts."""
-    x, splits = tensors
-    table = _gather_numbers(group, sent := splits.tolist())
-    received = table[:, group.rank()].tolist()
+def alltoall(group: RankSetGroup, tensors: Tensors, table: Table) -> list[Any]:
+    """Return the received rows, and a list of their counts. Rank r sends table[r][s] to rank s."""
+    (x,), rank = tensors, group.rank()
+    received = [splits[rank] for splits in table]
     output = empty_like(x, (sum(received), *x.shape[1:]))
-    counts = ([], []) if (table == sent[0]).all() else (received, sent)
-    group.all_to_all_single(output, x, *counts, blocking("AllToAll")).wait()
-    return output, torch.tensor(received, device="cpu")
+    is_even = min(map(min, table)) == max(map(max, table))
+    counts = ((), ()) if is_even else (received, table[rank])
+    group.all_to_all_agreed(output, x, *counts, blocking("AllToAll")).wait()
+    return [output, received]
 
 
 def reducescatter(

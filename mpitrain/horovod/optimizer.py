@@ -10,12 +10,7 @@ import torch
 from mpitrain.comm.replicas import keeping_param_groups
 from mpitrain.errors import UsageError
 from mpitrain.horovod import mpi_ops
-from mpitrain.horovod.compression import (
-    Compression,
-    Encoding,
-    TensorCompressor,
-    check_compression,
-)
+from mpitrain.horovod.compression import Compression, Encoding, TensorCompressor, check_compression
 from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
 from mpitrain.horovod.reducer import Named, Reducer
 from mpitrain.optim.double_reduction import DoubleReduction

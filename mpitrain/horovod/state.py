@@ -49,7 +49,9 @@ def _check_same_parameters(optimizer: Any, names: list[list[str]], comm: Any) ->
     digests, has_state, all_settings = zip(*found, strict=True)
     is_harmless = not any(has_state) and len(set().union(*all_settings)) == 1
     if len(set(digests)) > 1 and not is_harmless:
-        facts = [(f"a parameter of group {g}", repr(x)) for g, some in enumerate(names) for x in some]
+        facts = [
+            (f"a parameter of group {g}", repr(x)) for g, some in enumerate(names) for x in some
+        ]
         remedy = "; broadcast the optimizers in the same order on all ranks, with the same groups"
         check_equal(facts, comm, remedy)
 

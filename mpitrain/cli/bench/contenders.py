@@ -136,8 +136,7 @@ def ours(task, name):
     if collective == "all_to_all":
         from mpitrain.executors.engine import all_to_all  # imports mpi4py.MPI: not before init
 
-        direct = (all_to_all.uses_slots(comm.caller, comm.default_lane)
-                  or all_to_all.beats_library(comm.nodes, task.nbytes // comm.size))
+        direct = not all_to_all.uses_library(comm.caller, comm.default_lane)
         if name not in ("auto", "direct" if direct else "library"):
             raise UsageError("all_to_all has one algorithm on these ranks, auto; --peers mpi is "
                              "the MPI library's own")

@@ -56,7 +56,9 @@ class Cell:
         elif self.collective == "broadcast":
             parts = [pattern.values(0, size, 0, self._count)]
         else:
-            parts = [pattern.total(size, lo if self.collective == "reduce_scatter" else 0)(0, hi - lo)]
+            parts = [
+                pattern.total(size, lo if self.collective == "reduce_scatter" else 0)(0, hi - lo)
+            ]
         whole = numpy.concatenate(parts)
         return lambda first, last: whole[first:last]
 

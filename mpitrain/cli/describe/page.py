@@ -29,8 +29,8 @@ In the diagrams, each column is a rank and each entry a chunk of its buffer. A p
 ranks that it includes, and `*` is a complete sum. Without a reduction, an entry names the chunk's
 source rank, and `.` is not yet received. Each rank numbers its own rounds.
 
-`algorithm="library"` calls MPI's own collective. So does `all_to_all`, except with MPICH on 3 to 32
-ranks across nodes, where blocks of 64 KiB or more are all sent at once. Within a node, `auto`
+`algorithm="library"` calls MPI's own collective. So does `all_to_all` between nodes, except on up
+to 32 ranks of MPICH or Open MPI, where all blocks are sent at once. Within a node, `auto`
 selects `direct` over shared memory. It also selects `direct` for long messages among 3 to 8 nodes
 with one rank each, and `recursive_doubling` for up to about 4 MiB between two such nodes.
 

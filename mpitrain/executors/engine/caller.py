@@ -105,11 +105,11 @@ class Caller:
         call.run(lane, address, x)
         return True
 
-    def repeat_into(self, lane, x, output, key, algorithm, asynchronous):
+    def repeat_into(self, lane, x, output, key, algorithm, asynchronous, copies):
         """Return None: only native/again.c repeats calls out of place, see `out_of_place`."""
 
     def remember_into(self, lane, call, span, key, algorithm):
-        """Let `repeat_into` do `call`, which has equal blocks, for inputs like that of `span`."""
+        """Let `repeat_into` do `call` for inputs like that of `span`."""
         if call.again is not None and span.count and span.dtype.kind != "complex":
             self._like[lane, span.owner.dtype, span.owner.nbytes, key, algorithm] = (call.again,)
 
@@ -139,7 +139,7 @@ class Caller:
 
     def run_call(self, lane, call, span):
         """Do `call` on `span`, and return when it has ended."""
-        if call.plan is None or lane.twin is not None or span.settle is not None:
+        if call.plan is None or lane.twin is not None or span.settle is not None or self.size == 1:
             self.launch(lane, call, span, None, blocking=True).wait()
         else:
             call.run(lane, span.address, span.owner)

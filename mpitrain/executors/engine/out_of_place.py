@@ -6,11 +6,14 @@ native/slots.h). So nothing is copied before or after, and a block may be a tens
 
 from __future__ import annotations
 
+import ctypes
 from array import array
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy
 
 from mpitrain.executors.engine.call import Call
 from mpitrain.executors.runners import storage
@@ -53,6 +56,15 @@ class Blocks(NamedTuple):
         nbytes = [span.count * span.dtype.itemsize for span in spans]
         return cls([span.address for span in spans], nbytes, spans[0].dtype, spans)
 
+    def copy(self) -> Blocks:
+        """Return the same blocks in new memory."""
+        memory = numpy.empty(sum(self.nbytes), numpy.uint8)
+        span = Span(memory.ctypes.data, len(memory) // self.dtype.itemsize, self.dtype, memory)
+        starts = list(accumulate(self.nbytes[:-1], initial=span.address))
+        for arguments in zip(starts, self.addresses, self.nbytes, strict=True):
+            ctypes.memmove(*arguments)
+        return Blocks(starts, self.nbytes, self.dtype, (span,))
+
 
 def overlap(first: Sequence[Span], second: Sequence[Span]) -> bool:
     """Return whether a span of `first` shares a byte with one of `second`."""
@@ -79,6 +91,7 @@ def with_chunks(
     algorithm: str = "auto",
     bounds: Bounds | None = None,
     blocking: bool = True,
+    copies: bool = False,
 ) -> Work | bool:
     """All-gather from `own` into `whole`, or reduce-scatter from `whole` into `own`.
 
@@ -88,16 +101,16 @@ def with_chunks(
         own: This rank's chunk.
         whole: The chunks of all ranks: one tensor or array, or a list with `bounds`.
         bounds: None for equal chunks.
+        copies: Copy the input first, so that the caller may reuse it at once.
 
     Returns:
         False if the caller must copy and make the call in place. Else the Work, whose result is
         the output, or True if it was `blocking`.
     """
-    key = collective, op
+    key = collective, op, bounds
     x, output = (own, whole) if collective == "all_gather" else (whole, own)
-    if bounds is None:
-        if repeated := caller.repeat_into(lane, x, output, key, algorithm, not blocking):
-            return blocking or settling(repeated[0], x, output)
+    if repeated := caller.repeat_into(lane, x, output, key, algorithm, not blocking, copies):
+        return blocking or settling(repeated[0], None if copies else x, output)
     size = caller.size
     if lane.slots is None or not (chunk := plain_span(own)):
         return False
@@ -118,13 +131,20 @@ def with_chunks(
     if call.out_of_place is None:
         call.out_of_place = Call(call.what, call.plan.out_of_place())
         call.out_of_place.prepare(caller.engine, lane)
-    if collective == "all_gather":
-        table, source = array("q", [*[chunk.address] * size, *blocks.addresses]), chunk
-    else:
-        table, source = array("q", [*blocks.addresses, *[chunk.address] * size]), blocks.spans[0]
-    if bounds is None:
+    gathers = collective == "all_gather"
+    if type(whole) is not list:
+        source = chunk if gathers else blocks.spans[0]
         caller.remember_into(lane, call.out_of_place, source, key, algorithm)
-    return submit(caller, lane, call.out_of_place, table, (chunk, *blocks.spans), output, blocking)
+    if gathers:
+        address = blocks.addresses[caller.rank] if copies else chunk.address
+        if address != chunk.address:
+            ctypes.memmove(address, chunk.address, blocks.nbytes[caller.rank])
+        rows = [*[address] * size, *blocks.addresses]
+        spans = blocks.spans if copies else (chunk, *blocks.spans)
+    else:
+        blocks = blocks.copy() if copies else blocks
+        rows, spans = [*blocks.addresses, *[chunk.address] * size], (chunk, *blocks.spans)
+    return submit(caller, lane, call.out_of_place, array("q", rows), spans, output, blocking)
 
 
 def submit(

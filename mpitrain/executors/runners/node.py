@@ -51,6 +51,7 @@ class Exchange:
     In the place of rounds it has chunks, which are counted alike. rank, size: among `team`, the
     communicator's ranks that take part, None for all. scale: what the contributions to a mean of
     16-bit floats are divided by, for these ranks may be some of many; None: the size.
+    count: None for an all-to-all whose blocks may differ.
     rests: whether nobody waits for this rank any more once the exchange has begun.
     """
 
@@ -69,11 +70,13 @@ class Exchange:
         self._bounds = _bounds(collective, size, count, bounds, root)
         ordered = reproducible and op and size != 2  # two terms commute
         self._tree = _pairs(fixed_tree(size)) if ordered else None
-        one_strip = collective != "reduce_scatter" or bounds is None
+        one_strip = count is not None and (collective != "reduce_scatter" or bounds is None)
+        count = count or 0
         self.rests = one_strip and count * dtype.itemsize <= min(BRIEF, BRIEFS // size)
-        self._what = (ctypes.c_int64 * 10)(
+        self._what = (ctypes.c_int64 * 11)(
             COLLECTIVES[collective], dtype.code, OPS[op or "sum"], dtype.itemsize, count, root,
-            (scale or size) if scaled else 0, _address(self._bounds), _address(self._tree))
+            (scale or size) if scaled else 0, _address(self._bounds), _address(self._tree),
+            self.rests)
         self.address = ctypes.addressof(self._what)
         self.rounds = range(max(1, -(-count * dtype.itemsize // CHUNK)))  # about: see slots.c
 

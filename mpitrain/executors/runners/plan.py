@@ -81,6 +81,7 @@ class Plan:
     bounds: tuple       # of the chunks, in elements
     rounds: tuple       # of Round
     prescale: bool      # multiply the whole buffer by 1/size before the first round
+    out_of_place: bool = False  # the buffer is a table of blocks, see `all_to_all_plan`
 
     @property
     def count(self):
@@ -123,6 +124,24 @@ def make_plan(algorithm, rank, size, count, dtype, op=None, bounds=None, nodes=N
                    for number, round_ in enumerate(steps))
     return Plan(algorithm.name, algorithm.collective, rank, size, dtype, op, tuple(bounds), rounds,
                 scaled)
+
+
+def all_to_all_plan(rank, sent, received, dtype, piece=PIECE):
+    """Return the Plan that sends `sent[r]` bytes to each rank r, and receives `received[r]`.
+
+    All messages are posted at once, which with many ranks floods the network. Its buffer is the
+    table of native/slots.h, a message's offset is in its peer's block, and the runner copies the
+    rank's own block.
+    """
+    size = len(sent)
+
+    def messages(nbytes, direction):
+        peers = [(rank + direction * distance) % size for distance in range(1, size)]
+        spans = [_Span(peer, 0, nbytes[peer], _piece(nbytes[peer], piece)) for peer in peers]
+        return tuple(_messages(spans).values())
+
+    rounds = (Round(messages(received, -1), messages(sent, 1), ()),)
+    return Plan("direct", "all_to_all", rank, size, dtype, None, (0,), rounds, False, True)
 
 
 def _complete(steps, owned):

@@ -11,6 +11,7 @@ A runner never blocks in MPI: it tests, and sleeps between tests. When a run fai
 has under way is left to MPI, so its Run, its buffer and its scratch must be kept until exit.
 """
 
+import ctypes
 import sys
 import threading
 import time
@@ -79,6 +80,9 @@ class PythonRunner:
             scale(plan.dtype, plan.dtype.view(run.buffer), plan.size)
         self._active.append(run)
         self._post(run)
+        if plan.out_of_place:
+            source, target, nbytes = _table(run)[:, plan.rank].tolist()
+            ctypes.memmove(target, source, nbytes)
         return run
 
     def run(self, plan, address, comm, tag, seconds, spin):
@@ -180,9 +184,11 @@ class PythonRunner:
         steps = run.plan.rounds[run.round]
         for messages, receive in ((steps.receives, True), (steps.sends, False)):
             post = run.comm.Irecv if receive else run.comm.Isend
+            blocks = _table(run)[int(receive)].tolist() if run.plan.out_of_place else None
             for peer, scratch, offset, nbytes in messages:
+                start = run.address if blocks is None else blocks[peer]
                 memory = (run.scratch[offset:offset + nbytes] if scratch else
-                          MPI.memory.fromaddress(run.address + offset, nbytes))
+                          MPI.memory.fromaddress(start + offset, nbytes))
                 try:
                     request = post([memory, MPI.BYTE], peer, run.tag)
                 except MPI.Exception as error:
@@ -190,6 +196,12 @@ class PythonRunner:
                     return
                 run.waiting.append(Posted(len(run.waiting), peer, request, MPI.Status(),
                                           nbytes if receive else None))
+
+
+def _table(run):
+    """Return the sources, the targets and the bytes sent of an all-to-all, as three rows."""
+    memory = MPI.memory.fromaddress(run.address, 3 * 8 * run.plan.size)
+    return np.frombuffer(memory, np.int64).reshape(3, -1)
 
 
 def _text(error):

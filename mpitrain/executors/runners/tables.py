@@ -15,7 +15,8 @@ class _Plan(Structure):
     _fields_ = [("rounds", c_void_p), ("messages", c_void_p), ("folds", c_void_p),
                 ("sources", c_void_p), ("n_rounds", c_int64), ("dtype", c_int64), ("op", c_int64),
                 ("size", c_int64), ("prescale", c_int64), ("scratch_nbytes", c_int64),
-                ("most_messages", c_int64), ("most_sources", c_int64)]
+                ("most_messages", c_int64), ("most_sources", c_int64), ("out_of_place", c_int64),
+                ("rank", c_int64)]
 
 
 class Tables:
@@ -39,7 +40,8 @@ class Tables:
         self._plan = _Plan(*(table.ctypes.data for table in self._kept), len(plan.rounds),
                            plan.dtype.code, OPS[plan.op or "sum"], plan.size,
                            plan.count if plan.prescale else 0, plan.scratch_nbytes, widest,
-                           max((fold[3] for fold in folds), default=0))
+                           max((fold[3] for fold in folds), default=0), plan.out_of_place,
+                           plan.rank)
         self.address = ctypes.addressof(self._plan)
 
 
