@@ -3,8 +3,9 @@
  * The caller has set `buffer` and `nbytes` of every peer: where that rank's block for this one lies
  * in its own process. If ptrace is restricted on any rank, all use the slots from then on.
  *
- * It pays on Intel's processors, where a line from another core is as slow as from memory. On AMD's
- * the slots take a tenth less time: the kernel pins each page, and a slot stays in cache. */
+ * It pays on Intel's processors, where a line from another core is as slow as from memory, and
+ * among more ranks, whose strips in a slot are short. For two ranks on AMD's, the slots take a
+ * tenth less time: the kernel pins each page, and a slot stays in cache. */
 #include "exchange.h"
 
 #include <sys/uio.h>

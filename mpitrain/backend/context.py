@@ -12,7 +12,7 @@ from mpitrain.backend.work import DONE, AsyncWork, Finish, within_callback
 from mpitrain.executors.engine import all_to_all
 from mpitrain.executors.engine.caller import repeat_key
 from mpitrain.executors.engine.lane import Lane, Operation, Work
-from mpitrain.executors.engine.out_of_place import Blocks, with_chunks
+from mpitrain.executors.engine.out_of_place import RankBlocks, with_chunks
 from mpitrain.executors.runners.library import Call
 from mpitrain.executors.runners.spans import span_of
 from mpitrain.utils import run_clock
@@ -107,7 +107,9 @@ class Context:
     def repeat_all_to_all(self, opts: Any, source: torch.Tensor, output: torch.Tensor) -> Launched:
         return all_to_all.repeat(self.caller, self.channel, source, output, self._blocks(opts))
 
-    def start_all_to_all(self, opts: Any, source: Blocks, target: Blocks, equal: bool) -> Launched:
+    def start_all_to_all(
+        self, opts: Any, source: RankBlocks, target: RankBlocks, equal: bool
+    ) -> Launched:
         channel, blocks = self.channel, self._blocks(opts)
         return all_to_all.start(self.caller, channel, source, target, None, blocks, equal=equal)
 

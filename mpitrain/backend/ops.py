@@ -20,7 +20,7 @@ from mpitrain.backend.matching import in_order, start_check
 from mpitrain.backend.work import AsyncWork, Finish, combine_works
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine.all_to_all import uses_library, uses_slots
-from mpitrain.executors.engine.out_of_place import Blocks, overlap
+from mpitrain.executors.engine.out_of_place import RankBlocks, overlap
 from mpitrain.executors.runners.dtypes import DTYPES, OPS
 from mpitrain.executors.runners.spans import Span, check_one, empty_like, plain_span
 
@@ -200,9 +200,9 @@ def reduce_scatter_chunks(
 ) -> AsyncWork:
     """Reduce the chunks of `source`, which stays unchanged. Without `bounds` they are equal."""
     how = reduction(opts.reduceOp, output.dtype, ctx.size)
-    if how.plain:
-        if work := ctx.start_with_chunks(opts, "reduce_scatter", output, source, how.op, bounds):
-            return ctx.wrap(opts, work, [output])
+    arguments = output, source, how.op, bounds
+    if how.plain and (work := ctx.start_with_chunks(opts, "reduce_scatter", *arguments)):
+        return ctx.wrap(opts, work, [output])
     if isinstance(source, list):
         flat = torch.cat([_flat_input("reduce_scatter", chunk) for chunk in source])
         how = reduction(opts.reduceOp, flat.dtype, ctx.size)
@@ -212,9 +212,9 @@ def reduce_scatter_chunks(
     chunk = slice(start, start + output.numel())
     if how.op in BITWISE:
         return _bitwise_reduce(ctx, output, flat, chunk, how.op, opts)
-    if how.plain and not (bounds or opts.asyncOp):
-        if on_gpu := ctx.reduce_scatter_on_gpu(opts, output, flat, how.op):
-            return ctx.wrap(opts, on_gpu, [output])
+    needs_copy = bounds or opts.asyncOp or not how.plain
+    if not needs_copy and (on_gpu := ctx.reduce_scatter_on_gpu(opts, output, flat, how.op)):
+        return ctx.wrap(opts, on_gpu, [output])
     operand = how.operand(flat)
     if operand is flat and not isinstance(source, list):
         operand = empty_like(flat, flat.shape).copy_(flat.detach())
@@ -367,7 +367,10 @@ def all_to_all_agreed(
     flat = plain_span(source)
     if not flat or overlap((flat,), (target,)):
         flat = _host_input(_flat_input("all_to_all", source), target)
-    blocks = Blocks.of_span(flat, ctx.size, sent), Blocks.of_span(target, ctx.size, received)
+    blocks = (
+        RankBlocks.of_span(flat, ctx.size, sent),
+        RankBlocks.of_span(target, ctx.size, received),
+    )
     check = _check_all_to_all(ctx, *blocks, source.dtype, opts) if compares else None
     work = ctx.start_all_to_all(opts, *blocks, equal)
     return ctx.wrap(opts, work, [output], in_order(check, finish))
@@ -378,29 +381,29 @@ def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> A
     check_list(ctx, sources, "input")
     scattered = not uses_library(ctx.caller, ctx.channel)  # the blocks may lie anywhere
     finish = None
-    target = Blocks.of_tensors(outputs) if scattered else None
+    target = RankBlocks.of_tensors(outputs) if scattered else None
     if target is None:
         bounds = bounds_of(outputs)
         _check_storage("all_to_all", outputs[0])
         buffer = torch.empty(bounds[-1], dtype=outputs[0].dtype, device="cpu")
         fill = partial(copy_chunks, buffer, bounds, outputs)
         finish = in_stream_order(outputs[0], "all_to_all", fill)
-        target = Blocks.of_span(_bytes_span(buffer), ctx.size, bounds)
+        target = RankBlocks.of_span(_bytes_span(buffer), ctx.size, bounds)
     # The inputs of an asynchronous call are copied, so the program may reuse them at once.
-    source = Blocks.of_tensors(sources) if scattered else None
+    source = RankBlocks.of_tensors(sources) if scattered else None
     if source is not None and (opts.asyncOp or overlap(source.spans, target.spans)):
         source = source.copy()
     if source is None:
         flat = torch.cat([_flat_input("all_to_all", x) for x in sources])
         span = _bytes_span(to_host(flat, "all_to_all"))
-        source = Blocks.of_span(span, ctx.size, bounds_of(sources))
+        source = RankBlocks.of_span(span, ctx.size, bounds_of(sources))
     check = _check_all_to_all(ctx, source, target, sources[0].dtype, opts)
     work = ctx.start_all_to_all(opts, source, target, equal=False)
     return ctx.wrap(opts, work, list(outputs), in_order(check, finish))
 
 
 def _check_all_to_all(
-    ctx: Context, source: Blocks, target: Blocks, dtype: torch.dtype, opts: Any
+    ctx: Context, source: RankBlocks, target: RankBlocks, dtype: torch.dtype, opts: Any
 ) -> Finish:
     """Compare the ranks' arguments, as `start_check` does. The slots do that themselves."""
     itemsize, rank = source.dtype.itemsize, ctx.rank

@@ -3,7 +3,7 @@
 from mpitrain.errors import UsageError
 from mpitrain.executors.engine import all_to_all, fast_path
 from mpitrain.executors.engine.call import start_swap
-from mpitrain.executors.engine.out_of_place import Blocks
+from mpitrain.executors.engine.out_of_place import RankBlocks
 from mpitrain.executors.runners.prepared import BRIEFLY
 from mpitrain.executors.runners.spans import empty_like, is_tensor, span_of
 
@@ -150,8 +150,8 @@ class GroupLane:
         """
         out = empty_like(flat, (int(received.sum()),))
         source, target = (
-            Blocks.of_span(span_of(x, "all_to_all_v"), len(counts), [0, *counts.cumsum().tolist()])
-            for x, counts in ((flat, sent), (out, received)))
+            RankBlocks.of_span(span_of(x, "all_to_all_v"), len(each), [0, *each.cumsum().tolist()])
+            for x, each in ((flat, sent), (out, received)))
         return all_to_all.start(self.caller, self.lane, source, target, out, False, what)
 
     def swap(self, flat, to, source=None, what=None):

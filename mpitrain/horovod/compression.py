@@ -43,7 +43,7 @@ class Compression:
     fp16 = FP16Compressor
 
 
-class Encoding(NamedTuple):
+class GradientEncoding(NamedTuple):
     """How an optimizer's gradients are reduced. The methods need a built-in `compression`."""
 
     compression: TensorCompressor

@@ -17,7 +17,7 @@ from mpitrain.gradients.arena import BUCKET_BYTES
 from mpitrain.gradients.buffers import Buffers
 from mpitrain.gradients.exchange import Gradients
 from mpitrain.gradients.schedule import AtEnd
-from mpitrain.horovod.compression import Encoding
+from mpitrain.horovod.compression import GradientEncoding
 from mpitrain.horovod.overlap import OverlapTransport
 from mpitrain.horovod.queues import BucketQueue
 from mpitrain.utils.torch_compat import base_of, current_graph_task_id
@@ -42,7 +42,7 @@ class FlatGradients:
         named: Mapping[str, Any],
         comm: Any,
         queue: BucketQueue,
-        encoding: Encoding,
+        encoding: GradientEncoding,
         counts: Counter[int],
     ) -> None:
         params = list(named.values())

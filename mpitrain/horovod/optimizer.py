@@ -10,9 +10,14 @@ import torch
 from mpitrain.comm.replicas import keeping_param_groups
 from mpitrain.errors import UsageError
 from mpitrain.horovod import mpi_ops
-from mpitrain.horovod.compression import Compression, Encoding, TensorCompressor, check_compression
+from mpitrain.horovod.compression import (
+    Compression,
+    GradientEncoding,
+    TensorCompressor,
+    check_compression,
+)
 from mpitrain.horovod.process_sets import ProcessSet, global_process_set, is_initialized
-from mpitrain.horovod.reducer import Named, Reducer
+from mpitrain.horovod.reducer import Named, NamedGradients
 from mpitrain.optim.double_reduction import DoubleReduction
 from mpitrain.optim.sync_batch_norm_check import SyncBatchNormCheck, track_layers
 from mpitrain.utils.dynamo import as_called, pauses_compiler, uncompiled
@@ -75,8 +80,8 @@ def DistributedOptimizer(
     wrapped.__dict__.pop("step", None)  # a scheduler's wrapper of the original's step
     names = {p: str(name) for name, p in named}
     sparse_only = isinstance(optimizer, torch.optim.SparseAdam)
-    encoding = Encoding(compression, op, float(factor))
-    wrapped._reducer = Reducer(names, encoding, sparse_as_dense, sparse_only, process_set)
+    encoding = GradientEncoding(compression, op, float(factor))
+    wrapped._reducer = NamedGradients(names, encoding, sparse_as_dense, sparse_only, process_set)
     wrapped.backward_passes_per_step = backward_passes_per_step
     wrapped._attach()
     return wrapped
@@ -126,7 +131,7 @@ def _check_names(optimizer: torch.optim.Optimizer, named: list[Any]) -> None:
 class DistributedMixin(torch.optim.Optimizer):
     """The methods that DistributedOptimizer adds to the class of an optimizer."""
 
-    _reducer: Reducer
+    _reducer: NamedGradients
     _skips = False  # inside `skip_synchronize`
     _trainable: tuple[object, Named] = None, {}  # the ids of those parameters, and they by name
 

@@ -14,7 +14,7 @@ from torch import Tensor
 from mpitrain.backend.work import translate_errors
 from mpitrain.gradients.arena import Arena, Part, Slot
 from mpitrain.gradients.schedule import InOrder
-from mpitrain.horovod.compression import Encoding
+from mpitrain.horovod.compression import GradientEncoding
 from mpitrain.horovod.queues import OUTDATED, VALID, BucketQueue, Launched
 from mpitrain.transports.bsp import BSP
 from mpitrain.utils.gpu_streams import SharedStreams
@@ -25,7 +25,7 @@ MAX_PAUSE = 255  # steps without overlap, after buckets were sent in vain
 class OverlapTransport:
     """Has the `begin` and `start` of a `Transport`, which are all that a dense pass calls."""
 
-    def __init__(self, queue: BucketQueue, encoding: Encoding) -> None:
+    def __init__(self, queue: BucketQueue, encoding: GradientEncoding) -> None:
         self._queue, self._encoding = queue, encoding
         queue.op = encoding.engine_op
         self._dense = BSP(queue.channel, op=queue.op)

@@ -22,7 +22,7 @@ from mpitrain.backend.work import translate_errors
 from mpitrain.errors import Disagreement
 from mpitrain.gradients.arena import forms
 from mpitrain.horovod import mpi_ops
-from mpitrain.horovod.compression import Compression, Encoding
+from mpitrain.horovod.compression import Compression, GradientEncoding
 from mpitrain.horovod.flat import FlatGradients
 from mpitrain.horovod.process_sets import ProcessSet
 from mpitrain.horovod.queues import BucketQueue, acquire_queue, queues_of
@@ -33,7 +33,7 @@ Wait = Callable[[], object]
 DIGESTS = 1 << 32
 
 
-class Reducer:
+class NamedGradients:
     """Reduces the gradients of one optimizer over a process set.
 
     Args:
@@ -46,7 +46,7 @@ class Reducer:
     def __init__(
         self,
         names: Mapping[Tensor, str],
-        encoding: Encoding,
+        encoding: GradientEncoding,
         as_dense: bool,
         sparse_only: bool,
         process_set: ProcessSet,
@@ -182,13 +182,13 @@ class Reducer:
         if not grad.is_sparse:
             return self.request_dense(name, grad)
         if self._as_dense:
-            wait = self.request_dense(name, dense := grad.to_dense())
-            return lambda: (wait(), setattr(param, "grad", dense.to_sparse()))
+            wait = self.request_dense(name, grad.to_dense())
+            return lambda: setattr(param, "grad", wait().to_sparse())
         arguments = _request_name(name), self._encoding.op, self.process_set
         result = mpi_ops.sparse_allreduce_async(grad, *arguments)
         return lambda: setattr(param, "grad", result())
 
-    def request_dense(self, name: str, x: Tensor) -> Wait:
+    def request_dense(self, name: str, x: Tensor) -> Callable[[], Tensor]:
         """Request the reduction of `x` in place; return the function that completes it."""
         compression = self._encoding.compression
         compressed, context = compression.compress(x)
@@ -208,7 +208,7 @@ def _request_name(name: str) -> str:
     return f"gradient of {name}"
 
 
-def _digest(dense: Named, encoding: Encoding) -> int:
+def _digest(dense: Named, encoding: GradientEncoding) -> int:
     """Return a digest of all that ranks must have in common to share a flat buffer."""
     facts: Sequence[object] = [
         (name, p.shape, p.stride(), p.dtype, grad_dtype_of(p), p.device.type)

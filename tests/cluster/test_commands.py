@@ -13,6 +13,7 @@ TINY = "--layers=1 --width=16 --steps=1 --methods=int8"
 COMMANDS = {
     "tune --sizes=1K --pairs=6 --collectives=all_reduce --output=table": "written to table",
     **{f"bench {name} --sizes=1K --pairs=1 --peers=gloo": r"1K gloo +\d" for name in COLLECTIVES},
+    "bench matrix --sizes=70004 --pairs=1": r"all_to_all +70004 unequal +async( +[\d.]+){5}",
     # With --slow, it takes no measurements for predictions.
     "bench step --model=replay:six --slow=1.1 --schedule=at_end --rounds=1 --steps=1": r"ddp +\d",
     f"bench memory {TINY},ddp": r"ddp +-?\d",

@@ -9,6 +9,7 @@ import numpy
 import pytest
 import torch
 import torch.distributed as dist
+from all_to_all_ways import WAYS, all_to_all_by
 from torch.distributed import ReduceOp
 
 from mpitrain import backend
@@ -211,15 +212,13 @@ def test_gather_and_scatter(rank, size):
     assert mine.tolist() == [[rank, rank]] * 2
 
 
-@pytest.fixture(params=["library", "direct"])
-def either_way(request, monkeypatch):
-    """Of an all-to-all: as on one node, and as between nodes."""
-    monkeypatch.setattr(
-        "mpitrain.backend.ops.beats_library", lambda nodes: request.param == "direct"
-    )
+@pytest.fixture(params=WAYS)
+def each_way(request, comm):
+    with all_to_all_by(request.param, comm):
+        yield
 
 
-def test_all_to_all_in_place_and_with_ranks_that_get_nothing(rank, size, either_way):
+def test_all_to_all_in_place_and_with_ranks_that_get_nothing(rank, size, each_way):
     x = (torch.arange(size) + 10 * rank).repeat_interleave(50_000)
     dist.all_to_all_single(x, x, async_op=True).wait()
     assert torch.equal(x, (10 * torch.arange(size) + rank).repeat_interleave(50_000))
@@ -230,7 +229,7 @@ def test_all_to_all_in_place_and_with_ranks_that_get_nothing(rank, size, either_
     assert got.tolist() == list(range(1, size + 1)) * (rank == 0)
 
 
-def test_all_to_all(rank, size, either_way):
+def test_all_to_all(rank, size, each_way):
     received = [torch.empty(rank + 1) for _ in range(size)]
     dist.all_to_all(received, [torch.full((r + 1,), 10.0 * rank + r) for r in range(size)])
     assert [x[0].item() for x in received] == [10 * r + rank for r in range(size)]
@@ -245,6 +244,54 @@ def test_all_to_all(rank, size, either_way):
         [r + 1 for r in range(size)],
     )
     assert rows[:, 0].tolist() == [r for r in range(size) for _ in range(rank + 1)]
+
+
+def values(rank, count, turn):
+    return torch.arange(count) % 1000 + 1000.0 * rank + turn
+
+
+@pytest.mark.odd_ranks
+@pytest.mark.parametrize("async_op", [False, True])
+@pytest.mark.parametrize("count", [3, 70_001])
+@pytest.mark.parametrize("form", ["single", "list", "strided on rank 0"])
+def test_repeated_collectives_only_read_their_input(rank, size, form, count, async_op):
+    def run(single, listed, output, source, chunks_of):
+        if form == "strided on rank 0" and rank == 0:  # it copies, and the other ranks do not
+            output = torch.empty(2 * len(output))[::2]
+        arguments = [output, source]
+        for place in chunks_of if form == "list" else ():
+            arguments[place] = list(arguments[place].chunk(size))
+        before = source.clone()
+        work = (listed if form == "list" else single)(*arguments, async_op=async_op)
+        assert torch.equal(source, before)
+        if async_op and single is not dist.all_to_all_single:
+            source.zero_()  # which gloo allows for a reduce-scatter
+        assert not async_op or work.wait()
+        return output
+
+    for turn in range(3):  # the later ones take the fast path
+        every = torch.stack([values(r, size * count, turn) for r in range(size)])
+        blocks, whole = every.view(size, size, count), torch.empty(size * count)
+        found = run(dist.all_gather_single, dist.all_gather, whole, blocks[rank, 0].clone(), [0])
+        assert torch.equal(found, blocks[:, 0].flatten())
+        scatters = dist.reduce_scatter_single, dist.reduce_scatter
+        found = run(*scatters, torch.empty(count), every[rank].clone(), [1])
+        assert torch.equal(found, blocks[:, rank].sum(0))
+        found = run(dist.all_to_all_single, dist.all_to_all, whole, every[rank].clone(), [0, 1])
+        assert torch.equal(found, blocks[:, rank].flatten())
+
+
+def test_an_input_may_lie_anywhere_in_the_output(rank, size):
+    for start in 0, 2, 4 * rank, 0, 2, 4 * rank:
+        whole = values(rank, 4 * size, 0)
+        dist.all_gather_single(whole, whole[start : start + 4])
+        dist.all_gather_object(starts := [None] * size, start)
+        assert whole.tolist() == [1000 * r + starts[r] + i for r in range(size) for i in range(4)]
+        whole = values(rank, 4 * size, 0)
+        dist.reduce_scatter_single(chunk := whole[start : start + 4], whole)
+        assert torch.equal(
+            chunk, sum(values(r, 4 * size, 0) for r in range(size)).chunk(size)[rank]
+        )
 
 
 def test_messages_meet_by_sender_and_tag(rank, size):

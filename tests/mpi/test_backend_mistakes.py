@@ -3,6 +3,7 @@
 import pytest
 import torch
 import torch.distributed as dist
+from all_to_all_ways import all_to_all_by
 from torch.distributed import ReduceOp
 
 from mpitrain import backend
@@ -173,3 +174,18 @@ def test_types_and_sizes_that_differ_between_ranks_are_named(size, name):
         call(x, async_op=True).wait()
     with pytest.raises(Disagreement, match=r"is sent \d+ elements, but its output has \d+"):
         call(torch.ones(size * (1 + is_odd)))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("way", ["slots", "messages"])
+def test_a_repeated_all_to_all_is_compared_too(comm, size, way):
+    def call(count):
+        dist.all_to_all_single(output := torch.zeros(size * count), torch.ones(size * count))
+        assert output.all()
+
+    with all_to_all_by(way, comm):
+        call(1)
+        call(2)
+        with pytest.raises(Disagreement, match=r"all_to_all: rank \d is sent \d+ elements"):
+            call(1 + (comm.rank == 1))
+        call(1)

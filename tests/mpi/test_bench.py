@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from mpitrain.cli.bench import contenders, limits, measure, pair, peers
+from mpitrain.cli.bench import contenders, limits, matrix, measure, pair, peers
+from mpitrain.cli.bench.matrix_calls import Cell
 from mpitrain.collectives import TABLE
 from mpitrain.comm.communicator import Communicator
 from mpitrain.errors import UsageError
@@ -57,6 +58,15 @@ def test_gloo_is_right(comm):
     for collective in ("all_reduce", "reduce_scatter", "all_gather", "broadcast", "all_to_all"):
         task = contenders.Task(comm, collective, 4 * 60 * comm.size, "float32")
         measure.check(comm, peers.peer(task, "gloo"))
+
+
+@pytest.mark.many_ranks
+@pytest.mark.parametrize("collective", matrix.COLLECTIVES)
+def test_every_interface_of_the_matrix_is_right(comm, collective):
+    unequal = [(False, False)] if collective in matrix.WITH_BLOCKS else []
+    for equal, is_async in [(True, True), *unequal]:
+        for contender in Cell(comm, collective, 20_004, equal, is_async).contenders():
+            measure.check(comm, contender)
 
 
 def test_one_wrong_element_on_one_rank_ends_the_run_on_all_of_them(comm):

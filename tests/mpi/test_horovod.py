@@ -1,6 +1,7 @@
 """Horovod's names, against closed formulas and the same training in one process."""
 
 import copy
+import random
 
 import numpy
 import pytest
@@ -72,6 +73,20 @@ def test_ranks_may_ask_in_any_order(rank, size):
         for name in order
     }
     assert [hvd.synchronize(handles[name]).item() for name in names] == [0, size, 2 * size]
+
+
+def test_fused_requests_keep_their_own_types_and_operators(rank, size):
+    kinds = [
+        (3, torch.int64, hvd.Sum),
+        (2, torch.float32, hvd.Sum),
+        (300_000, torch.float32, hvd.Sum),
+    ]
+    kinds += [(2, torch.float32, hvd.Sum), (2, torch.float32, hvd.Max)]
+    inputs = [torch.full((n,), rank + i, dtype=dtype) for i, (n, dtype, _) in enumerate(kinds)]
+    handles = [hvd.allreduce_async(x, op=kind[2]) for x, kind in zip(inputs, kinds, strict=True)]
+    for i, (handle, x, kind) in enumerate(zip(handles, inputs, kinds, strict=True)):
+        expected = (sum if kind[2] == hvd.Sum else max)(range(i, i + size))
+        torch.testing.assert_close(hvd.synchronize(handle), torch.full_like(x, expected))
 
 
 def test_ranks_may_wait_in_any_order(rank, size):
@@ -159,6 +174,52 @@ def test_wrong_calls_are_named(size):
     ]:
         with pytest.raises(UsageError, match=words):
             call()
+
+
+def test_names_that_are_missing_have_a_remedy():
+    for module, name, remedy in (
+        (hvd, "start_timeline", "MPITRAIN_TRACE"),
+        (hvd.elastic, "State", "TorchState"),
+    ):
+        with pytest.raises(AttributeError, match=f"no attribute '{name}': .*{remedy}"):
+            getattr(module, name)
+
+
+def test_a_state_begins_as_that_of_rank_0_and_goes_back_to_its_commit(rank):
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.constant_(model.weight, rank + 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=1.0)
+    state = hvd.elastic.TorchState(model, optimizer, seen=[rank])
+
+    def step():
+        model.weight.grad = torch.ones(1, 1)
+        optimizer.step()
+        state.seen.append(model.weight.item())
+
+    @hvd.elastic.run
+    def train(state, steps):
+        step()
+        state.commit()
+        for _ in range(steps):
+            step()
+            state.restore()
+        step()
+        return state.seen
+
+    assert train(state, steps=2) == [0, 0, -2]
+    with pytest.raises(UsageError, match="must be a hvd.elastic.TorchState"):
+        train(model, 2)
+
+
+def test_the_sampler_divides_the_rest_of_an_epoch(rank, size):
+    sampler = hvd.elastic.ElasticSampler(range(4 * size + 1), seed=3)
+    sampler.set_epoch(2)
+    random.Random(5).shuffle(order := list(range(4 * size + 1)))
+    assert list(sampler) == (order * 2)[rank : 5 * size : size]
+    sampler.record_batch(0, 4)
+    assert len(sampler) == 5  # the pass under way keeps its length
+    sampler.load_state_dict(sampler.state_dict())
+    assert list(sampler) == [(order * 2)[4 * size + rank]] and len(sampler) == 1
 
 
 def test_a_process_set(rank, size):

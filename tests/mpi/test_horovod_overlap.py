@@ -7,9 +7,8 @@ import torch
 from fake_device import FakeDevice, a_device
 
 import mpitrain.horovod as hvd
-from mpitrain.comm.lanes import GroupLane
-from mpitrain.errors import UsageError
-from mpitrain.horovod import buckets, overlap
+from mpitrain.errors import Disagreement, UsageError
+from mpitrain.horovod import flat, queues
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.long]
 STEPS = 5
@@ -17,18 +16,27 @@ STEPS = 5
 
 @pytest.fixture(autouse=True)
 def events(comm, monkeypatch):
-    """Return a list that gets "bucket" for each one launched. Each parameter is a bucket."""
+    """Overlap as between nodes, with a bucket for each parameter.
+
+    The list gets "bucket" for each copy that is sent.
+    """
     hvd.init()
-    found, all_reduce = [], GroupLane.all_reduce
+    found, launch = [], queues.BucketQueue.launch
 
-    def recorded(self, *args, **kwargs):
+    def recorded(self, *args):
         found.append("bucket")
-        return all_reduce(self, *args, **kwargs)
+        return launch(self, *args)
 
-    monkeypatch.setattr(GroupLane, "all_reduce", recorded)
-    monkeypatch.setattr(overlap, "MIN_BUCKET_BYTES", 1)
-    monkeypatch.setattr(overlap, "BUCKET_BYTES", 1)
+    monkeypatch.setattr(queues.BucketQueue, "launch", recorded)
+    monkeypatch.setattr(flat, "overlap_pays", lambda *_: True)
+    monkeypatch.setattr(flat, "MIN_BUCKET_BYTES", 1)
+    monkeypatch.setattr(flat, "BUCKET_BYTES", 1)
     return found
+
+
+@pytest.fixture(params=["between nodes", "within a node"])
+def either_place(request, events, monkeypatch):
+    monkeypatch.setattr(flat, "overlap_pays", lambda *_: request.param == "between nodes")
 
 
 def net():
@@ -145,7 +153,7 @@ def freezes_a_layer(model, step, rank):
         freezes_a_layer,
     ],
 )
-def test_a_step_reduces_what_the_gradients_hold_at_that_moment(comm, program):
+def test_a_step_reduces_what_the_gradients_hold_at_that_moment(comm, either_place, program):
     model = net()
     train(model, hvd.DistributedOptimizer(sgd(model.parameters())), program)
     assert_same(model, expected(program, lambda _: range(comm.size), comm.size))
@@ -164,7 +172,7 @@ def test_a_program_that_always_changes_gradients_rarely_sends_them_twice(events)
 
 
 @pytest.mark.parametrize("own_steps", [0, 2])
-def test_a_rank_that_joins_adds_zeros_even_after_a_backward(comm, own_steps):
+def test_a_rank_that_joins_adds_zeros_even_after_a_backward(comm, either_place, own_steps):
     model = net()
     optimizer = hvd.DistributedOptimizer(sgd(model.parameters()))
     train(model, optimizer, backward, STEPS if comm.rank else own_steps)
@@ -192,8 +200,111 @@ def test_two_optimizers_overlap_in_one_backward_and_reuse_channels(comm, events)
         backward(model, 99, comm.rank) if comm.rank else None  # in flight for the next owner
         del optimizers
         assert not any(p._post_accumulate_grad_hooks for p in model.parameters())
-        counts.append(len(buckets.queues_of(comm)))
+        counts.append(len(queues.queues_of(comm)))
     assert counts[0] == counts[1]
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_gradients_that_the_program_holds_are_reduced_where_they_lie(
+    comm, either_place, set_to_none
+):
+    model, ranks = net(), range(comm.size)
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()), op=hvd.Sum)
+    first, own_buffer, held = model[0].bias, torch.zeros(8).double(), []
+    for step in range(STEPS):
+        optimizer.zero_grad(set_to_none)
+        first.grad = own_buffer.zero_()[:]
+        leaves_parameters_unused(model, step, comm.rank)
+        if set_to_none or not held:
+            held = [(p, p.grad) for p in model.parameters() if p.grad is not None]
+        optimizer.step()
+        assert all(torch.equal(grad, p.grad) for p, grad in [*held, (first, own_buffer)])
+    assert_same(model, expected(leaves_parameters_unused, lambda _: ranks, 1))
+
+
+HEADS = "depth", "edges", "normals"
+
+
+def heads_in(order):
+    torch.manual_seed(0)
+    heads = {name: torch.nn.Linear(4, 4).double() for name in HEADS}
+    return torch.nn.ModuleDict({name: heads[name] for name in order})
+
+
+def heads_backward(model, step, rank, names=HEADS):
+    x = torch.randn(8, 4, generator=torch.Generator().manual_seed(10 * step + rank)).double()
+    sum((model[n](x) - x.roll(HEADS.index(n), 1)).square().mean() for n in names).backward()
+
+
+def head_optimizers(model, sizes, **options):
+    heads = iter(model.values())
+    parts = [[p for _ in range(size) for p in next(heads).parameters()] for size in sizes]
+    plain = [torch.optim.SGD(params, lr=0.1, momentum=0.9) for params in parts]
+    return [hvd.DistributedOptimizer(x, model.named_parameters(), **options) for x in plain]
+
+
+class Doubling(hvd.Compression.none):
+    compress = staticmethod(lambda x: (2 * x, None))
+    decompress = staticmethod(lambda x, _: x / 2)
+
+
+@pytest.mark.many_ranks
+@pytest.mark.parametrize("options", [{}, {"compression": Doubling}], ids=["none", "custom"])
+@pytest.mark.parametrize("sizes", [[3], [1, 1, 1], [2, 1]], ids=str)
+def test_gradients_are_matched_by_name_also_across_optimizers(comm, sizes, options):
+    turn = comm.rank % 3
+    model, alone = heads_in(HEADS[turn:] + HEADS[:turn]), heads_in(HEADS)
+    optimizers = head_optimizers(model, sizes, op=hvd.Sum, **options)
+    theirs = torch.optim.SGD(alone.parameters(), lr=0.1, momentum=0.9)
+    for step in range(3):
+        model.zero_grad()
+        heads_backward(model, step, comm.rank)
+        for optimizer in optimizers:
+            optimizer.step()
+        alone.zero_grad()
+        for rank in range(comm.size):
+            heads_backward(alone, step, rank)
+        theirs.step()
+    assert_same(model, alone)
+
+
+def test_an_optimizer_that_another_rank_stepped_early_takes_no_further_backward(comm):
+    model = heads_in(HEADS[::-1] if comm.rank else HEADS)
+    first, _, last = head_optimizers(model, [1, 1, 1])
+    heads_backward(model, 0, comm.rank)
+    first.step()
+    heads_backward(model, 1, comm.rank)
+    with pytest.raises(Disagreement, match="step the optimizers in the same order"):
+        last.step()
+
+
+def test_a_gradient_that_only_another_rank_has_computed_is_not_taken_for_zero(comm):
+    model = heads_in(HEADS[::-1] if comm.rank else HEADS)
+    optimizers = head_optimizers(model, [1, 1, 1])
+    heads_backward(model, 0, comm.rank, list(model)[:1])
+    with pytest.raises(Disagreement, match="deadlock.*'gradient of depth.bias'"):
+        optimizers[0].step()
+    hvd.global_process_set.negotiator._pending.clear()
+
+
+def test_optimizer_state_is_broadcast_by_name(comm):
+    model = heads_in(HEADS[::-1] if comm.rank else HEADS)
+    direction = -1 if comm.rank else 1
+    groups = [{"params": list(head.parameters())[::direction]} for head in model.values()]
+    optimizer = hvd.DistributedOptimizer(sgd(groups), model.named_parameters())
+    for group, (name, head) in zip(optimizer.param_groups, model.items(), strict=True):
+        if comm.rank == 0:
+            group["lr"] = HEADS.index(name)
+            optimizer.state.update({p: {"copy": p.detach().clone()} for p in head.parameters()})
+    hvd.broadcast_optimizer_state(optimizer, 0)
+    assert [group["lr"] for group in optimizer.param_groups] == list(map(HEADS.index, model))
+    assert all(torch.equal(optimizer.state[p]["copy"], p) for p in model.parameters())
+
+    first = head_optimizers(model, [1])[0]
+    hvd.broadcast_optimizer_state(first, 0)  # there is nothing to mix up yet
+    first.param_groups[0]["lr"] = HEADS.index(next(iter(model)))
+    with pytest.raises(Disagreement, match="'depth.bias' on rank 0.* same order"):
+        hvd.broadcast_optimizer_state(first, 0)
 
 
 def test_a_process_set_overlaps_among_its_members(comm, events):
@@ -256,7 +367,7 @@ def test_buckets_on_a_device_overlap_also_beside_a_rank_that_has_joined(comm, de
         events.clear()
         for hook in p._post_accumulate_grad_hooks.values():  # autograd drops the tensor's class
             hook(p)
-        assert len(events) == (step > 0)
+        assert len(events) == (step in (1, 2))  # the overlap then pauses
         optimizer.step()
     hvd.join()
     assert (

@@ -201,7 +201,7 @@ def test_training_is_in_place_with_the_same_bits_and_own_parameters(comm, monkey
     monkeypatch.setattr(regions._allocator, "library", None)
     private, no_calls = train(comm, options, halve)
     assert torch.equal(mapped, private) and calls > no_calls
-    assert not no_calls or options == {"schedule": "dear"}  # it gathers with a single copy
+    assert not no_calls or options == {"schedule": "dear"}  # it may gather with a single copy
 
 
 @pytest.mark.mpi(min_size=3)

@@ -5,6 +5,7 @@ import threading
 import numpy as np
 import pytest
 import torch
+from all_to_all_ways import WAYS, all_to_all_by
 
 from mpitrain.collectives.step import chunk_bounds
 from mpitrain.comm.replicas import broadcast_parameters
@@ -132,6 +133,25 @@ def test_all_gather_stacks_the_ranks(comm, shape):
         assert (out[rank] == rank).all()
 
 
+@pytest.mark.parametrize("async_op", [False, True])
+@pytest.mark.parametrize("make", [torch.tensor, np.array, lambda x: np.array(x, ">i8")])
+def test_a_repeated_collective_takes_the_new_operand_and_root(comm, make, async_op):
+    def call(collective, *args):
+        result = collective(*args, async_op=async_op)
+        return (result.result() if async_op else result).tolist()
+
+    ranks, rank = range(comm.size), comm.rank
+    for turn in range(2 * comm.size):
+        root, row = turn % comm.size, [100 * turn + 10 * rank + r for r in ranks]
+        column = [100 * turn + 10 * r + rank for r in ranks]
+        assert call(comm.broadcast, make([turn + rank]), root) == [turn + root]
+        assert call(comm.all_gather, make([turn + rank])) == [[turn + r] for r in ranks]
+        assert call(comm.all_gather_v, make([turn] * (rank + 1))) == [turn] * sum(ranks, comm.size)
+        assert call(comm.all_to_all, make(row)) == column
+        x = torch.tensor(row)
+        assert call(comm.reduce_scatter, x if make is torch.tensor else x.numpy()) == [sum(column)]
+
+
 def test_all_gather_v_joins_unequal_lengths(comm):
     x = np.full((comm.rank, 2), comm.rank, np.int32)
     out = comm.all_gather_v(x)
@@ -139,14 +159,16 @@ def test_all_gather_v_joins_unequal_lengths(comm):
     np.testing.assert_array_equal(out, expected)
 
 
-def test_all_to_all_between_nodes_in_pieces_and_several_at_once(comm, monkeypatch):
-    monkeypatch.setattr("mpitrain.executors.engine.all_to_all.beats_library", lambda *_: True)
+@pytest.mark.odd_ranks
+@pytest.mark.parametrize("way", WAYS)
+def test_all_to_all_in_pieces_and_several_at_once(comm, monkeypatch, way):
     monkeypatch.setattr(comm.engine, "piece", 1024)
     every = [
         torch.arange(comm.size**2 * count).view(comm.size, comm.size, count).to(dtype)
         for count, dtype in ((0, torch.float32), (1, torch.uint8), (1001, torch.complex64))
     ]
-    works = [comm.all_to_all(x[comm.rank], async_op=True) for x in every]
+    with all_to_all_by(way, comm):
+        works = [comm.all_to_all(x[comm.rank], async_op=True) for x in every]
     for x, work in zip(every, works, strict=True):
         assert torch.equal(work.result(), x[:, comm.rank])
 

@@ -95,6 +95,7 @@ def test_a_horovod_rank_may_run_a_backward_alone_and_end_late(run):
         """
 import time, torch, mpitrain as mt, mpitrain.horovod as hvd
 comm, model = mt.init(), torch.nn.Linear(2, 1)
+hvd.flat.overlap_pays = lambda *_: True  # as between nodes
 optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
 model(torch.ones(2)).backward()
 optimizer.step()

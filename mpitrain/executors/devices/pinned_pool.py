@@ -10,7 +10,7 @@ Segments are therefore laid end to end in a block. The block starts over when al
     block 1   |ccc|ccc|............|      the next segment follows here
 
 A segment takes about a quarter of a block at most, so a full block is three quarters used or more.
-Blocks are never freed.
+RankBlocks are never freed.
 """
 
 from __future__ import annotations

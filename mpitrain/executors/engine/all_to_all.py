@@ -14,7 +14,7 @@ from mpitrain.errors import Disagreement
 from mpitrain.executors.engine import out_of_place
 from mpitrain.executors.engine.call import Call
 from mpitrain.executors.engine.lane import Lane, Operation, Work
-from mpitrain.executors.engine.out_of_place import Blocks
+from mpitrain.executors.engine.out_of_place import RankBlocks
 from mpitrain.executors.runners import library
 from mpitrain.executors.runners.dtypes import DTYPES
 from mpitrain.executors.runners.node import Exchange
@@ -62,8 +62,8 @@ def repeat(
 def start(
     caller: Caller,
     lane: Lane,
-    source: Blocks,
-    target: Blocks,
+    source: RankBlocks,
+    target: RankBlocks,
     value: object,
     blocking: bool,
     what: str | None = None,
@@ -100,18 +100,20 @@ def start(
 
 def equal_blocks(caller: Caller, work: Work, source: Span, target: Span) -> Operation:
     """Return the operation on one segment of a device's tensor, which is staged on the host."""
-    sent, received = Blocks.of_span(source, caller.size), Blocks.of_span(target, caller.size)
+    sent, received = (
+        RankBlocks.of_span(source, caller.size),
+        RankBlocks.of_span(target, caller.size),
+    )
     plan = _call(caller, work.lane, sent, received, equal=True, counted=True).plan
     if plan is None:
         return _by_library(work, sent, received, equal=True)
     table = _table(sent, received)
-    operation = Operation(work, plan, table.buffer_info()[0], keep=(table, sent, received))
-    operation.finish = partial(_check, table, source.dtype)
-    return operation
+    keep, check = (table, sent, received), partial(_check, table, source.dtype)
+    return Operation(work, plan, table.buffer_info()[0], keep=keep, finish=check)
 
 
 def _call(
-    caller: Caller, lane: Lane, source: Blocks, target: Blocks, equal: bool, counted: bool
+    caller: Caller, lane: Lane, source: RankBlocks, target: RankBlocks, equal: bool, counted: bool
 ) -> Call:
     """Return the Call, which has no plan if the MPI library does it."""
     dtype, by_slots = source.dtype, uses_slots(caller, lane)
@@ -133,7 +135,7 @@ def _call(
     return call
 
 
-def _by_library(work: Work, source: Blocks, target: Blocks, equal: bool) -> Operation:
+def _by_library(work: Work, source: RankBlocks, target: RankBlocks, equal: bool) -> Operation:
     comm, (sent,), (received,) = work.lane.comm, source.spans, target.spans
     if equal:
         post = partial(library.all_to_all, comm, sent, received)
@@ -143,7 +145,7 @@ def _by_library(work: Work, source: Blocks, target: Blocks, equal: bool) -> Oper
     return Operation(work, call=post, keep=(sent, received))
 
 
-def _table(source: Blocks, target: Blocks) -> array[int]:
+def _table(source: RankBlocks, target: RankBlocks) -> array[int]:
     rows = [*source.addresses, *target.addresses, *source.nbytes, *target.nbytes, *NO_MISMATCH]
     return array("q", rows)
 

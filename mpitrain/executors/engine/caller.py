@@ -22,7 +22,7 @@ from mpitrain.executors.engine import all_to_all
 from mpitrain.executors.engine.call import Call
 from mpitrain.executors.engine.compare import compare
 from mpitrain.executors.engine.lane import Operation, Work
-from mpitrain.executors.engine.out_of_place import Blocks
+from mpitrain.executors.engine.out_of_place import RankBlocks
 from mpitrain.executors.runners import library, node, stages
 from mpitrain.executors.runners.dtypes import check_op
 from mpitrain.executors.runners.node import Exchange
@@ -261,7 +261,7 @@ class Caller:
             return done
         source, target = span_of(x, "all_to_all", writable=False), span_of(out, "all_to_all")
         if source.device is None:
-            sent, received = Blocks.of_span(source, self.size), Blocks.of_span(target, self.size)
+            sent, received = (RankBlocks.of_span(span, self.size) for span in (source, target))
             return all_to_all.start(self, lane, sent, received, out, blocking, what, equal=True,
                                     counted=True)
         call = Call(f"all_to_all {source.dtype.name} x {source.count}{_place(source)}")

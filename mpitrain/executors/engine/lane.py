@@ -100,14 +100,15 @@ class Operation:
     timed_from = None  # when its timeout starts, on `run_clock`; the fast path needs none
     queued = None  # when it was submitted, if the trace is on
     run = None     # what is under way; of several stages, the first
-    finish = None  # called by the driver when it has ended well
     _progress = None
 
-    def __init__(self, work, plan=None, address=0, call=None, keep=None, prepared=None):
+    def __init__(self, work, plan=None, address=0, call=None, keep=None, prepared=None,
+                 finish=None):
         self.work = work
         self.plan = plan
         self.address = address
         self.call = call  # () -> library.Call, posted by the driver
+        self.finish = finish  # called by the driver when it has ended well
         self.keep = keep  # the buffer's owner: must outlive the transfer
         self.prepared = prepared  # for a plan that is done often: see `Engine.prepare`
         # whether it is prepared and calls no MPI, in which a thread can be stuck

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 Bounds = tuple[int, ...]  # where each rank's chunk starts, and the last one ends, in elements
 
 
-class Blocks(NamedTuple):
+class RankBlocks(NamedTuple):
     """Host memory with one contiguous block for each rank."""
 
     addresses: Sequence[int]
@@ -37,7 +37,7 @@ class Blocks(NamedTuple):
     spans: Sequence[Span]  # that hold them: one, or one for each block
 
     @classmethod
-    def of_span(cls, span: Span, size: int, bounds: Sequence[int] | None = None) -> Blocks:
+    def of_span(cls, span: Span, size: int, bounds: Sequence[int] | None = None) -> RankBlocks:
         """Divide `span` at `bounds`, or into `size` equal blocks."""
         address, itemsize = span.address, span.dtype.itemsize
         if bounds is None:
@@ -48,7 +48,7 @@ class Blocks(NamedTuple):
         return cls(starts[:-1], [hi - lo for lo, hi in pairwise(starts)], span.dtype, (span,))
 
     @classmethod
-    def of_tensors(cls, tensors: Sequence[Any]) -> Blocks | None:
+    def of_tensors(cls, tensors: Sequence[Any]) -> RankBlocks | None:
         """Return one block for each tensor, or None if one cannot be used where it lies."""
         spans = [plain_span(x) for x in tensors]
         if not all(spans) or len({span.dtype.name for span in spans}) > 1:
@@ -56,14 +56,14 @@ class Blocks(NamedTuple):
         nbytes = [span.count * span.dtype.itemsize for span in spans]
         return cls([span.address for span in spans], nbytes, spans[0].dtype, spans)
 
-    def copy(self) -> Blocks:
+    def copy(self) -> RankBlocks:
         """Return the same blocks in new memory."""
         memory = numpy.empty(sum(self.nbytes), numpy.uint8)
         span = Span(memory.ctypes.data, len(memory) // self.dtype.itemsize, self.dtype, memory)
         starts = list(accumulate(self.nbytes[:-1], initial=span.address))
         for arguments in zip(starts, self.addresses, self.nbytes, strict=True):
             ctypes.memmove(*arguments)
-        return Blocks(starts, self.nbytes, self.dtype, (span,))
+        return RankBlocks(starts, self.nbytes, self.dtype, (span,))
 
 
 def overlap(first: Sequence[Span], second: Sequence[Span]) -> bool:
@@ -111,30 +111,16 @@ def with_chunks(
     x, output = (own, whole) if collective == "all_gather" else (whole, own)
     if repeated := caller.repeat_into(lane, x, output, key, algorithm, not blocking, copies):
         return blocking or settling(repeated[0], None if copies else x, output)
+    chunk = plain_span(own) if lane.slots is not None else None
+    if chunk is None or (blocks := _blocks_beside(chunk, whole, caller, bounds)) is None:
+        return False
     size = caller.size
-    if lane.slots is None or not (chunk := plain_span(own)):
-        return False
-    if type(whole) is list:
-        blocks = Blocks.of_tensors(whole)
-    else:
-        span = plain_span(whole)
-        blocks = span and Blocks.of_span(span, size, bounds)
-    if not blocks or blocks.dtype is not chunk.dtype:
-        return False
-    is_own_block = blocks.addresses[caller.rank] == chunk.address
-    if not is_own_block and overlap((chunk,), blocks.spans):
-        return False
     like = Span(0, bounds[-1] if bounds else chunk.count * size, chunk.dtype, None)
-    call = caller.call_of(lane, collective, like, op, algorithm, 0, bounds)
-    if type(call.plan) is not Exchange:
+    if (call := _call_on_table(caller, lane, collective, like, op, algorithm, bounds)) is None:
         return False
-    if call.out_of_place is None:
-        call.out_of_place = Call(call.what, call.plan.out_of_place())
-        call.out_of_place.prepare(caller.engine, lane)
     gathers = collective == "all_gather"
     if type(whole) is not list:
-        source = chunk if gathers else blocks.spans[0]
-        caller.remember_into(lane, call.out_of_place, source, key, algorithm)
+        caller.remember_into(lane, call, chunk if gathers else blocks.spans[0], key, algorithm)
     if gathers:
         address = blocks.addresses[caller.rank] if copies else chunk.address
         if address != chunk.address:
@@ -144,7 +130,39 @@ def with_chunks(
     else:
         blocks = blocks.copy() if copies else blocks
         rows, spans = [*blocks.addresses, *[chunk.address] * size], (chunk, *blocks.spans)
-    return submit(caller, lane, call.out_of_place, array("q", rows), spans, output, blocking)
+    return submit(caller, lane, call, array("q", rows), spans, output, blocking)
+
+
+def _blocks_beside(
+    chunk: Span, whole: Any, caller: Caller, bounds: Bounds | None
+) -> RankBlocks | None:
+    """Return the blocks of `whole`, unless they need a copy or overlap `chunk` but as its own."""
+    if type(whole) is list:
+        blocks = RankBlocks.of_tensors(whole)
+    else:
+        span = plain_span(whole)
+        blocks = span and RankBlocks.of_span(span, caller.size, bounds)
+    if blocks is None or blocks.dtype is not chunk.dtype:
+        return None
+    is_own_block = blocks.addresses[caller.rank] == chunk.address
+    return blocks if is_own_block or not overlap((chunk,), blocks.spans) else None
+
+
+def _call_on_table(
+    caller: Caller,
+    lane: Lane,
+    collective: str,
+    like: Span,
+    op: str | None,
+    algorithm: str,
+    bounds: Bounds | None,
+) -> Call | None:
+    """Return the out-of-place form of the call on `like`, if that goes through the slots."""
+    call: Call = caller.call_of(lane, collective, like, op, algorithm, 0, bounds)
+    if call.out_of_place is None and type(call.plan) is Exchange:
+        call.out_of_place = Call(call.what, call.plan.out_of_place())
+        call.out_of_place.prepare(caller.engine, lane)
+    return call.out_of_place
 
 
 def submit(

@@ -121,7 +121,7 @@ class Slots:
 
     memory: a writable buffer of mt_slots_nbytes(size, chunk) bytes, shared by `size` ranks.
     library: the native part. single_copy: whether the kernel is to copy long blocks; by default
-    on the processors where that is faster, see native/single_copy.c.
+    where that is faster, see native/single_copy.c.
     """
 
     def __init__(self, library, memory, rank, size, chunk, single_copy=None):
@@ -130,7 +130,7 @@ class Slots:
         self.size = size
         place = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         if single_copy is None:
-            single_copy = not library.mt_streaming_pays()
+            single_copy = size > 2 or not library.mt_streaming_pays()
         self.address = library.mt_slots_open(place, rank, size, chunk, single_copy)
 
     @property

@@ -19,7 +19,7 @@ from torch.testing import assert_close
 import mpitrain as mt
 import mpitrain.horovod as hvd
 from mpitrain.compressors.pipeline import Pipeline
-from mpitrain.horovod.overlap import Overlap
+from mpitrain.horovod import overlap
 
 pytestmark = [
     pytest.mark.mpi(min_size=2),
@@ -179,12 +179,17 @@ def test_both_phases_of_an_overlapped_exchange_pass_a_busy_stream(comm, device, 
 def test_horovod_overlaps_a_model_with_several_streams(comm, device):
     def run(where):
         optimizer = hvd.DistributedOptimizer(sgd(model := Towers(where)))
-        with mock.patch.object(Overlap, "_adapt") as adapt:
-            results = train(comm, model, optimizer)
-        return results, sum(call.kwargs["wasted"] for call in adapt.mock_calls)
+        return train(comm, model, optimizer)
+
+    def compare(span, snapshot):
+        unchanged.append(same_bits(span, snapshot))
+        return unchanged[-1]
 
     hvd.init()
-    assert_close(run(device.where), run("cpu"))
+    unchanged, same_bits = [], overlap._same_bits
+    with mock.patch.object(overlap, "_same_bits", compare):
+        assert_close(run(device.where), run("cpu"))
+    assert unchanged and all(unchanged)
 
 
 def start_plain(x):

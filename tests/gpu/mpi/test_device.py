@@ -4,6 +4,7 @@ import threading
 
 import pytest
 import torch
+from all_to_all_ways import all_to_all_by
 from fake_device import FakeDevice, Hazard, a_device, on_device
 from fake_mistakes import NoProducer
 from fake_streams import join
@@ -39,10 +40,11 @@ def test_only_what_is_needed_crosses(comm, device):
         assert (device.copied_in, device.copied_out) == (inward, outward)
 
 
-def test_an_all_to_all_between_nodes_crosses_too(comm, device, monkeypatch):
-    monkeypatch.setattr("mpitrain.executors.engine.all_to_all.beats_library", lambda *_: True)
+@pytest.mark.parametrize("way", ["messages", "library"])
+def test_an_all_to_all_between_nodes_crosses_too(comm, device, way):
     x = (torch.arange(comm.size) + 10.0 * comm.rank).repeat_interleave(1001)
-    out = device.read(comm.all_to_all(device.on(x)))
+    with all_to_all_by(way, comm):
+        out = device.read(comm.all_to_all(device.on(x)))
     assert torch.equal(out, (10.0 * torch.arange(comm.size) + comm.rank).repeat_interleave(1001))
 
 

@@ -43,9 +43,7 @@ def test_gather_and_scatter_take_device_tensors(comm, device, group, async_op):
 
 
 @pytest.mark.one_transport("through_host_memory")
-@pytest.mark.parametrize("direct", [False, True])
-def test_all_to_all_takes_device_tensors(comm, device, group, monkeypatch, direct):
-    monkeypatch.setattr("mpitrain.backend.ops.beats_library", lambda nodes: direct)
+def test_all_to_all_takes_device_tensors(comm, device, group):
     ranks = range(comm.size)
     sources = [computed_late(device, 10 * comm.rank + peer, peer + 1) for peer in ranks]
     outputs = [computed_late(device, -2, comm.rank + 1) for _ in ranks]

@@ -14,7 +14,7 @@ from mpitrain import config
 from mpitrain.backend import p2p, work
 from mpitrain.backend.ops import reduction
 from mpitrain.errors import Timeout, UsageError
-from mpitrain.horovod import negotiation
+from mpitrain.horovod import operations
 from mpitrain.runtime import launch
 
 
@@ -112,7 +112,7 @@ def test_a_message_in_pieces_is_there_when_all_of_them_are(monkeypatch):
 
 def test_adasum_of_parallel_gradients_is_their_mean_in_any_memory_format():
     gradient = torch.rand(2, 3, 4, 5).contiguous(memory_format=torch.channels_last)
-    torch.testing.assert_close(negotiation._adasum([gradient, gradient]), gradient)
+    torch.testing.assert_close(operations._adasum([gradient, gradient]), gradient)
 
 
 def test_the_end_of_one_backward_does_not_hide_the_next_ones_wait():

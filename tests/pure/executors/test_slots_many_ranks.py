@@ -26,10 +26,12 @@ def library():
 class Node:
     """All ranks of a node."""
 
-    def __init__(self, library, size):
+    def __init__(self, library, size, single_copy=True):
         chunk = shared_memory.slot_chunk(size, shared_memory.CHUNK)
         memory = mmap.mmap(-1, library.mt_slots_nbytes(size, chunk))
-        self.slots = [Slots(library, memory, rank, size, chunk) for rank in range(size)]
+        self.slots = [
+            Slots(library, memory, rank, size, chunk, single_copy) for rank in range(size)
+        ]
         self.runners = [native.NativeRunner(library) for _ in range(size)]
         self.size, self.random = size, random.Random(size)
 
@@ -47,8 +49,18 @@ class Node:
             runs.append(self.runners[rank].start(plan, address, self.slots[rank], 0))
         return runs
 
+    def run_tables(self, collective, count, like, op, tables, **options):
+        """Do the collective out of place, on each rank's table of blocks. Return the tables."""
+        tables, runs = np.array(tables), []
+        for rank, table in enumerate(tables):
+            plan = Exchange(collective, rank, self.size, count, dtype_of(like), op, **options)
+            arguments = plan.out_of_place(), table.ctypes.data, self.slots[rank], 0
+            runs.append(self.runners[rank].start(*arguments))
+        self.finish(runs)
+        return tables
+
     def finish(self, runs):
-        for _ in range(100):
+        for _ in range(1000):
             for rank in self.random.sample(range(self.size), self.size):
                 self.runners[rank].advance(0, 0)
             if all(run.state == "done" for run in runs):
@@ -166,15 +178,67 @@ def test_a_reduce_scatter_with_an_output_only_reads_its_input(
     ranks, rows = Node(library, 3), torch.randn(3, 3 * 50_001, dtype=dtype)
     want = run_tensors(ranks, "reduce_scatter", rows, range(3), "mean", reproducible=reproducible)
     inputs = regions.zeros(rows.numel(), dtype).view_as(rows).copy_(rows)
-    outputs, runs = rows.new_empty(3, 50_001), []
-    for rank, x in enumerate(inputs):
-        plan = Exchange(
-            "reduce_scatter", rank, 3, len(x), dtype_of(x), "mean", None, 0, reproducible
-        )
-        plan = plan.with_output(outputs[rank].data_ptr())
-        runs.append(ranks.runners[rank].start(plan, x.data_ptr(), ranks.slots[rank], 0))
-    ranks.finish(runs)
+    outputs = rows.new_empty(3, 50_001)
+    tables = [
+        [*(block.data_ptr() for block in x.chunk(3)), *[output.data_ptr()] * 3]
+        for x, output in zip(inputs, outputs, strict=True)
+    ]
+    ranks.run_tables("reduce_scatter", 3 * 50_001, rows, "mean", tables, reproducible=reproducible)
     assert torch.equal(inputs, rows) and torch.equal(outputs, want.view(9, -1)[::4])
+
+
+def test_large_outputs_are_right_though_written_past_the_cache(library):
+    ranks, rows = Node(library, 2, single_copy=False), numbers(2, 2 * 750_001).reshape(2, 2, -1)
+    sources, count = [[block.ctypes.data for block in row] for row in rows], rows[0].size
+    whole = np.zeros_like(rows)
+    tables = [[*sources[r], *(block.ctypes.data for block in whole[r])] for r in range(2)]
+    ranks.run_tables("all_gather", count, rows, None, tables)
+    assert (whole == rows[[0, 1], [0, 1]]).all()
+    ranks.run_tables("reduce_scatter", count, rows, "sum", tables)
+    assert (whole[[0, 1], [0, 1]] == rows.sum(0)).all()
+
+
+def all_to_all(ranks, sent, expected):
+    """Send sent[r][s] numbers from r to s. Return the blocks, what arrived, and the reports."""
+    every = range(ranks.size)
+    sources = [[np.arange(sent[r][s]) + 1000 * r + s for s in every] for r in every]
+    targets = [[np.full(expected[r][s], -1) for r in every] for s in every]
+    tables = [
+        [x.ctypes.data for x in blocks] + [x.nbytes for x in blocks] + [0] * 5
+        for blocks in map(list.__add__, sources, targets)
+    ]
+    reports = ranks.run_tables("all_to_all", None, sources[0][0], None, tables)[:, -5:]
+    return sources, targets, reports.tolist()
+
+
+@pytest.mark.parametrize("way", ["slots", "single copy", "refused"])
+@pytest.mark.parametrize("size", [2, 3, 17])
+def test_an_all_to_all_delivers_blocks_of_any_lengths(request, library, size, way):
+    ranks, rng = Node(library, size, single_copy=way != "slots"), np.random.default_rng(size)
+    allow_single_copy(library, way != "refused")
+    request.addfinalizer(lambda: allow_single_copy(library, True))
+    short = rng.integers(0, 9, (size, size))
+    one_long = short.copy()
+    one_long[-1, 0] = 300_001  # beside ranks whose blocks go with their headers
+    for sent in short, one_long, rng.integers(0, 100_000 // size, (size, size)), short * 0:
+        sources, targets, reports = all_to_all(ranks, sent, sent)
+        pairs = np.ndindex(size, size)
+        assert all(np.array_equal(sources[r][s], targets[s][r]) for r, s in pairs)
+        assert not np.any(reports)
+        assert (
+            ranks.run("all_reduce", numbers(size, 5000), "sum") == numbers(size, 5000).sum(0)
+        ).all()
+    if single_copy_is_allowed():
+        assert (ranks.slots[0].in_place > 0) == (way == "single copy")
+
+
+def test_all_ranks_of_an_all_to_all_learn_of_a_pair_that_disagrees(library):
+    ranks, sent = Node(library, 3), np.full((3, 3), 4)
+    expected = sent.copy()
+    expected[1:, 0] = 3, 5  # rank 0 expects the right total
+    _, targets, reports = all_to_all(ranks, sent, expected)
+    assert reports == [[2, 1, 0, 4 * 8, 3 * 8]] * 3
+    assert all((block == -1).all() for row in targets for block in row)
 
 
 def numbers(size, count):
