@@ -79,7 +79,7 @@ def test_what_fails_while_it_is_called_is_a_runtime_error_too(monkeypatch):
     def fail(*_):
         raise Timeout("nobody came")
 
-    for name in ("run", "barrier"):
+    for name in ("repeat", "barrier"):
         monkeypatch.setattr(dist.group.WORLD._ctx, name, fail)
     for call in (lambda: dist.all_reduce(torch.ones(1)), dist.barrier):
         with pytest.raises(RuntimeError, match="nobody came"):

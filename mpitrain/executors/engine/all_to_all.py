@@ -13,6 +13,7 @@ from mpi4py import MPI
 from mpitrain.errors import Disagreement
 from mpitrain.executors.engine import out_of_place
 from mpitrain.executors.engine.call import Call
+from mpitrain.executors.engine.control import stable_hash
 from mpitrain.executors.engine.lane import Lane, Operation, Work
 from mpitrain.executors.engine.out_of_place import RankBlocks
 from mpitrain.executors.runners import library
@@ -131,6 +132,8 @@ def _call(
             caller.rank, source.nbytes, target.nbytes, dtype, caller.engine.piece
         )
     call = Call(f"all_to_all {dtype.name}" + (f" x {count}" if counted else ""), plan)
+    if not counted:  # a dtype that differs raises at once, and the program may go on after that
+        call.digest = stable_hash("all_to_all")
     caller.keep_call(key, lane, call)
     return call
 

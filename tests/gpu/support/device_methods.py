@@ -65,7 +65,9 @@ def trained(comm, device, wrap, options):
                 net(x)
     state.synchronize()
     flat = torch.cat([param.detach().view(-1) for param in net.parameters()])
-    return device.read(flat) if device else flat
+    flat = device.read(flat) if device else flat
+    state.close()  # or an overlapped exchange could outlast the device
+    return flat
 
 
 def assert_trains_as_on_the_cpu(comm, device, wrap, name):
