@@ -19,7 +19,7 @@ from mpitrain.backend.host_staging import in_stream_order, receive_buffer, to_ho
 from mpitrain.backend.matching import in_order, start_check
 from mpitrain.backend.work import AsyncWork, Finish, combine_works
 from mpitrain.errors import UsageError
-from mpitrain.executors.engine.all_to_all import uses_library, uses_slots
+from mpitrain.executors.engine import all_to_all as engine_all_to_all
 from mpitrain.executors.engine.out_of_place import RankBlocks, overlap
 from mpitrain.executors.runners.dtypes import DTYPES, OPS
 from mpitrain.executors.runners.spans import Span, check_one, empty_like, plain_span
@@ -379,9 +379,9 @@ def all_to_all_agreed(
 def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> AsyncWork:
     check_list(ctx, outputs, "output")
     check_list(ctx, sources, "input")
-    scattered = not uses_library(ctx.caller, ctx.channel)  # the blocks may lie anywhere
+    takes_lists = not engine_all_to_all.uses_library(ctx.caller, ctx.channel)
     finish = None
-    target = RankBlocks.of_tensors(outputs) if scattered else None
+    target = RankBlocks.of_tensors(outputs) if takes_lists else None
     if target is None:
         bounds = bounds_of(outputs)
         _check_storage("all_to_all", outputs[0])
@@ -390,7 +390,7 @@ def all_to_all(ctx: Context, outputs: Tensors, sources: Tensors, opts: Any) -> A
         finish = in_stream_order(outputs[0], "all_to_all", fill)
         target = RankBlocks.of_span(_bytes_span(buffer), ctx.size, bounds)
     # The inputs of an asynchronous call are copied, so the program may reuse them at once.
-    source = RankBlocks.of_tensors(sources) if scattered else None
+    source = RankBlocks.of_tensors(sources) if takes_lists else None
     if source is not None and (opts.asyncOp or overlap(source.spans, target.spans)):
         source = source.copy()
     if source is None:
@@ -413,7 +413,7 @@ def _check_all_to_all(
             f"all_to_all: rank {rank} sends itself {own[0]} and expects {own[1]}; input and "
             "output must agree"
         )
-    if uses_slots(ctx.caller, ctx.channel):
+    if engine_all_to_all.uses_slots(ctx.caller, ctx.channel):
         return None
     sent = [nbytes // itemsize for nbytes in source.nbytes]
     return start_check(ctx, opts, "all_to_all", dtype, sent, sum(target.nbytes) // itemsize)

@@ -15,7 +15,6 @@ def all_to_all_by(way, comm):
         return
     with (
         mock.patch(f"{MODULE}.uses_slots", return_value=False),
-        mock.patch("mpitrain.backend.ops.uses_slots", return_value=False),
         mock.patch(f"{MODULE}.beats_library", return_value=way == "messages"),
         mock.patch.dict(comm.caller._calls, clear=True),
         mock.patch.dict(comm.caller._like, clear=True),

@@ -10,7 +10,8 @@ from mpitrain.executors.runners import node
 
 LIBRARY = SimpleNamespace(
     mt_slots_nbytes=lambda size, chunk: 4096,
-    mt_slots_open=lambda place, rank, size, chunk: rank + 1,
+    mt_slots_open=lambda place, rank, *_: rank + 1,
+    mt_streaming_pays=lambda: True,
     mt_slots_close=lambda address: None,
 )
 
