@@ -63,9 +63,9 @@ class GradientEncoding(NamedTuple):
         is_narrowed = self.compression is Compression.fp16 and x.is_floating_point()
         return torch.float16 if is_narrowed else x.dtype
 
-    def encode(self, x: torch.Tensor) -> torch.Tensor:
-        """Return a copy of `x` to reduce."""
-        flat = x.to(self.dtype_for(x), copy=True)
+    def encode(self, x: torch.Tensor, flat: torch.Tensor) -> torch.Tensor:
+        """Copy `x` into `flat`, which is to be reduced, and return that."""
+        flat.copy_(x)
         return flat if self.predivide == 1 else flat.mul_(1 / self.predivide)
 
     def decode(self, flat: torch.Tensor, x: torch.Tensor) -> None:

@@ -103,6 +103,17 @@ class FlatGradients:
         with self._core.streams:
             self._core.renew()
 
+    def compare(self) -> None:
+        """Compare the buckets in flight with the gradients, while the link is still busy. Local."""
+        core = self._core
+        if not self._overlaps or self.is_outdated:
+            return
+        with core.streams:
+            for slot in self._arena.slots if self._task is not None else ():
+                if not slot.holds(slot.param.grad):
+                    core.standing.put(slot, slot.param.grad.detach())
+            self._transport.compare()
+
     def reduce(self) -> None:
         """Let every p.grad, of which none is missing, hold the result. Collective."""
         core = self._core

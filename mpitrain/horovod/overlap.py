@@ -34,6 +34,8 @@ class OverlapTransport:
         self._left: list[float] = []  # hook calls that each parameter has yet to get
         self._missing: list[int] = []  # parameters that each bucket has yet to get
         self._valid: dict[int, Launched] = {}  # by part: what the coming pass need not send
+        self._statuses: list[int] = []
+        self._spares: dict[object, Tensor] = {}
         self._pause = self._paused = 0  # the length of the last pause, and what is left of it
 
     def begin_step(self, arena: Arena, expected: list[float]) -> None:
@@ -68,15 +70,32 @@ class OverlapTransport:
     @torch.no_grad()
     @translate_errors()
     def _send(self, number: int, keeps_snapshot: bool = False) -> None:
-        span = self._parts[number].span
-        self._queue.launch(self._encoding.encode(span), span.clone() if keeps_snapshot else None)
+        span, snapshot = self._parts[number].span, None
+        if keeps_snapshot:
+            snapshot = self._spare(("snapshot", number), span, span.dtype).copy_(span)
+        self._queue.launch(self._encoded(self._parts[number]), snapshot)
 
-    def agree(self, comm: Any) -> None:
-        """Find out which of the buckets in flight hold what the buffer holds now. Collective."""
+    def _encoded(self, part: Part) -> Tensor:
+        span, encoding = part.span, self._encoding
+        return encoding.encode(span, self._spare(part.index, span, encoding.dtype_for(span)))
+
+    def _spare(self, key: object, span: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return memory for a copy. Host memory is kept: new pages take longer than the copy."""
+        if not span.is_cpu:
+            return torch.empty_like(span, dtype=dtype)
+        if key not in self._spares:
+            self._spares[key] = torch.empty_like(span, dtype=dtype)
+        return self._spares[key]
+
+    def compare(self) -> None:
+        """Note which of the buckets in flight hold what the buffer holds now. Local."""
         sent = zip(self._parts, self._queue.launched, strict=False)
         same = [_same_bits(part.span, launched.snapshot) for part, launched in sent]
-        statuses = [VALID if is_same else OUTDATED for is_same in same]
-        self._valid = self._queue.finish(comm, statuses, self._send)
+        self._statuses = [VALID if is_same else OUTDATED for is_same in same]
+
+    def agree(self, comm: Any) -> None:
+        """Keep the buckets in flight that `compare` has found valid on all ranks. Collective."""
+        self._valid = self._queue.finish(comm, self._statuses, self._send)
 
     def begin(self, arena: Arena, adds: bool) -> None:
         pass
@@ -87,7 +106,7 @@ class OverlapTransport:
         elif self._encoding.is_plain or not part.bucket.slots:
             return self._dense.start(part)
         else:
-            flat = self._encoding.encode(part.span)
+            flat = self._encoded(part)
             work = self._dense.start_on(part, flat)
         return DecodingWork(work, lambda: self._encoding.decode(flat, part.span))
 

@@ -141,6 +141,8 @@ class NamedGradients:
         position = queues_of(comm).index(self._queue) + 1 if self._queue else 0
         digest = (self._digest + position) % DIGESTS
         is_outdated = self._flat is None or self._flat.is_outdated
+        if self._flat is not None:
+            self._flat.compare()
         # A rank that has joined contributes zeros, which do not change a maximum.
         vote = torch.tensor([digest, DIGESTS - digest, is_outdated], device="cpu")
         mpi_ops.allreduce_(vote, None, "optimizer step", mpi_ops.Max, process_set=self.process_set)
