@@ -27,7 +27,7 @@ Other modules are internal, and may change in any release. Type checkers see
 TAIL = """## Horovod
 
 `import mpitrain.horovod as hvd` replaces `horovod.torch`, with its `init`, collectives, process
-sets, `DistributedOptimizer` and `Compression`. See [the differences](horovod.md).
+sets, `DistributedOptimizer`, `Compression` and `elastic`. See [the differences](horovod.md).
 """
 SECTIONS = {  # names below `mpitrain`
     "A training run": "Run",

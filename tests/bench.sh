@@ -14,7 +14,7 @@ run() {
 on_a_node() {
     run "$@" all_reduce --peers mpi --sizes 8,1K --algorithms auto
     run "$@" all_reduce --peers mpi --sizes 64K,256K,1M,16M,64M --algorithms auto,mapped
-    run "$@" all_gather --peers mpi --sizes 16M --pairs 100
+    run "$@" matrix --pairs 30
 }
 
 # The MPI libraries at their fastest: malloc keeps their temporary buffers.
@@ -71,8 +71,11 @@ for venv in .venv .venv-openmpi; do
     for layout in "1 1" "2 2" "1 1 1 1"; do
         run "${FAST[@]}" --layout $layout -- all_reduce --sizes 64K..64M --peers mpi,gloo --pairs 8
     done
-    run "${FAST[@]}" --layout 1 1 1 1 -- all_to_all --sizes 8M --peers mpi,gloo --pairs 100
 done
+run "${NODES[@]}" --rate 1gbit --layout 1 1 --program bench.py -- matrix --pairs 7 \
+    --sizes 5000,300000,3000000 --modes blocking
+run "${NODES[@]}" --rate 1gbit --layout 2 2 --program bench.py -- matrix --pairs 5 \
+    --sizes 5000,300000,1500000 --modes blocking
 for layout in "1 1" "2 2"; do
     run "${NODES[@]}" --layout $layout --rate 1gbit -- --model replay:resnet50 --schedule wait_free \
         --methods bf16,int8 --peers ddp,ddp_fp16 --bucket-bytes 8M --rounds 6 --steps 2

@@ -249,7 +249,7 @@ def test_an_unchanged_program_trains_on_the_backend_like_plain_torch(manual):
 
 
 def test_the_horovod_program_trains_and_clips_like_plain_torch(manual):
-    plain, clipped, compressed = manual.follow("horovod.md").runs
+    plain, clipped, compressed, _ = manual.follow("horovod.md").runs
     assert_trained(plain, plain_torch())
     assert_trained(clipped, plain_torch(max_norm=0.1))
     assert_rounded(compressed, plain_torch(max_norm=0.1))
