@@ -23,9 +23,10 @@ pytestmark = [
 )
 def test_every_collective_is_checked_and_timed(comm, device, name, dtype):
     task = contenders.Task(comm, name, 3000, dtype, on_device=True)
-    entered = [contenders.ours(task, "auto"), contenders.ours(task, "library")]
+    other = "direct" if name == "all_to_all" else "library"
+    entered = [contenders.ours(task, "auto"), contenders.ours(task, other)]
     samples = measure.interleaved(comm, entered, 2, [limits.Staged(comm, task.nbytes)])
-    assert set(samples) == {"auto", "library", "copy"}
+    assert set(samples) == {"auto", other, "copy"}
     assert all(seconds > 0 for row in samples.values() for seconds in row)
 
 

@@ -1289,15 +1289,19 @@ def generated_programs():
 
 
 if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[2] / "support"))
+    import listing
+
     mt.allow("finished_run")  # this process stands for many starts
     out, results = Path(sys.argv[1]), {}
     os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the first stop would apply to all later runs
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     warnings.simplefilter("ignore")
-    for backend, words in groupby(sys.argv[2:], lambda word: word.split(":")[0]):
-        for word in words:
-            globals()[word.split(":")[1]]()
-            assert dist.get_backend() == backend
-            print(f"passed: {word}", flush=True)
-        dist.barrier()
-        dist.destroy_process_group()
+    with listing.one_lister():
+        for backend, words in groupby(sys.argv[2:], lambda word: word.split(":")[0]):
+            for word in words:
+                globals()[word.split(":")[1]]()
+                assert dist.get_backend() == backend
+                print(f"passed: {word}", flush=True)
+            dist.barrier()
+            dist.destroy_process_group()

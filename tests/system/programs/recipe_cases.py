@@ -34,6 +34,9 @@ EXAMPLES = Path(__file__).resolve().parents[3] / "jobs" / "examples"
 PORTED = Path(__file__).resolve().with_name("ported")
 PROGRAMS = {path.stem: path.read_text() for x in (EXAMPLES, PORTED) for path in x.glob("*.py")}
 sys.path.insert(0, str(EXAMPLES))
+sys.path.append(str(Path(__file__).parents[2] / "support"))
+import listing  # noqa: E402
+
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the references run on the CPU
 os.environ["HYDRA_FULL_ERROR"] = "1"  # or an error would look like the exit after a stop
 comm = mt.init()
@@ -459,6 +462,7 @@ def check(name):
 if __name__ == "__main__":
     os.chdir(sys.argv[1])
     os.environ.pop("MPITRAIN_RUN_DIR", None)  # or the first stop would apply to all later runs
-    for name in sys.argv[2:]:
-        check(name)
-        print(f"recipe passed: {name}", flush=True)
+    with listing.one_lister():
+        for name in sys.argv[2:]:
+            check(name)
+            print(f"recipe passed: {name}", flush=True)
