@@ -421,7 +421,7 @@ def _check_all_to_all(
 
 def _host_input(flat: Tensor, target: Span) -> Span:
     """Return `flat` in host memory that receiving into `target` does not overwrite."""
-    span = _bytes_span(to_host(flat, "all_to_all").contiguous())
+    span = _bytes_span(to_host(flat, "all_to_all").resolve_conj().resolve_neg().contiguous())
     return _bytes_span(span.owner.clone()) if overlap((span,), (target,)) else span
 
 

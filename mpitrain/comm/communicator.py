@@ -212,7 +212,7 @@ class Communicator:
     def _gather(self, x, out, place, algorithm, async_op, bounds=None):
         """All-gather into `out`, in which `x` belongs at the index `place`."""
         if done := with_chunks(self.caller, self.default_lane, "all_gather", x, out, None,
-                               algorithm, bounds, not async_op):
+                               algorithm, bounds, not async_op, copies=bool(async_op)):
             return done if async_op else out
         out[place] = x
         key = repeat_key("all_gather", None, 0)

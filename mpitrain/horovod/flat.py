@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.weak import TensorWeakRef
 
 from mpitrain.gradients.arena import BUCKET_BYTES
 from mpitrain.gradients.buffers import Buffers
@@ -20,7 +19,7 @@ from mpitrain.gradients.schedule import AtEnd
 from mpitrain.horovod.compression import GradientEncoding
 from mpitrain.horovod.overlap import OverlapTransport
 from mpitrain.horovod.queues import BucketQueue
-from mpitrain.utils.torch_compat import base_of, current_graph_task_id
+from mpitrain.utils.torch_compat import current_graph_task_id, version_of
 
 BUCKETS = 16  # at least, for a large model: the last one overlaps with little
 MIN_BUCKET_BYTES = 256 << 10
@@ -72,8 +71,7 @@ class FlatGradients:
                 self._core.learning.note(self._indices[key])
         self._arena: Any = None  # as of the last pass
         self._task: int | None = None  # the backward for which the buffer was last made ready
-        # By index: gradients that the program may hold, and that therefore stay p.grad.
-        self._held: dict[int, TensorWeakRef] = {}
+        self._outside: list[int] = []  # the indices whose p.grad is no view of its slot
 
     @property
     def is_outdated(self) -> bool:
@@ -88,62 +86,60 @@ class FlatGradients:
         if not param.is_cpu:
             core.streams.add(param.device)
         if self._task != (task := current_graph_task_id()):
-            self._make_ready(task)
+            self._task = task
+            with core.streams:
+                core.renew()
         slot = core.slots[index]
-        held = self._held.get(index)
-        if base_of(grad) is None and (held is None or held() is not grad):
+        if not version_of(grad):  # else autograd has added to a tensor that the program may hold
             core.keep(slot, param)
         elif self._overlaps:
             core.standing.put(slot, grad)
         if self._overlaps and not self.is_outdated:
             self._transport.note(slot, core.streams)
 
-    def _make_ready(self, task: int) -> None:
-        self._task = task
-        with self._core.streams:
-            self._core.renew()
+    def prepare(self) -> None:
+        """Copy into the buffer the gradients, none missing, that lie elsewhere. Local.
 
-    def compare(self) -> None:
-        """Compare the buckets in flight with the gradients, while the link is still busy. Local."""
+        It also compares the buckets in flight, while the link is still busy.
+        """
         core = self._core
-        if not self._overlaps or self.is_outdated:
+        if self.is_outdated:
             return
         with core.streams:
-            for slot in self._arena.slots if self._task is not None else ():
-                if not slot.holds(slot.param.grad):
-                    core.standing.put(slot, slot.param.grad.detach())
-            self._transport.compare()
+            self._outside = self._find_outside()
+            if self._outside:  # the program may hold what is in their slots: the buffer then moves
+                core.renew()
+                self._outside = self._find_outside()
+            for index in self._outside:
+                core.slots[index].view.copy_(core.params[index].grad.detach())
+            if self._overlaps:
+                self._transport.compare()
+
+    def _find_outside(self) -> list[int]:
+        return [slot.index for slot in self._core.arena.slots if not slot.holds(slot.param.grad)]
 
     def reduce(self) -> None:
-        """Let every p.grad, of which none is missing, hold the result. Collective."""
-        core = self._core
-        if self._task is None:
-            self._make_ready(-1)
+        """Let every p.grad hold the result; one outside the buffer stays there. Collective."""
+        core, is_first = self._core, self._arena is None
+        indices = range(len(core.params)) if is_first else self._outside
+        outside = {index: core.params[index].grad for index in indices}
         with core.streams:
-            outside = self._move_in()
-            if self._overlaps and self._arena is not None:
+            for index, grad in outside.items():
+                if is_first:
+                    core.params[index].grad = grad.detach()
+                else:
+                    core.slots[index].lend()
+            if self._overlaps and not is_first:
                 self._transport.agree(self._comm)
             core.changed()
             core.settle()
             for index, grad in outside.items():
                 param = core.params[index]
                 param.grad = grad.copy_(param.grad)
-        self._held = {index: TensorWeakRef(grad) for index, grad in outside.items()}
         self._arena = core.arena
-
-    def _move_in(self) -> dict[int, Tensor]:
-        """Make every p.grad a view of the buffer; return by index those that were none."""
-        core, outside = self._core, {}
-        for index, (param, slot) in enumerate(zip(core.params, core.slots, strict=True)):
-            if slot is None or not slot.holds(param.grad):
-                outside[index] = param.grad
-                param.grad = param.grad.detach()
-                core.keep(slot, param)
-        return outside
 
     def begin_step(self, counts: Counter[int], passes: float) -> None:
         """Expect each gradient as often as in the step that `counts` describes."""
-        self._task = None
         if self._overlaps:
             expected = [max(passes, counts[id(p)]) for p in self._core.params]
             self._transport.begin_step(self._arena, expected)

@@ -105,6 +105,7 @@ class NamedGradients:
             elif self._as_dense and grad.is_sparse and not self._sparse_only:
                 p.grad = grad.to_dense()
 
+    @torch.inference_mode(False)  # a later backward must be able to write to the buffer
     @torch.no_grad()
     @translate_errors()
     def synchronize(self, named: Named) -> None:
@@ -140,9 +141,9 @@ class NamedGradients:
             self._digest = _digest(dense, self._encoding)
         position = queues_of(comm).index(self._queue) + 1 if self._queue else 0
         digest = (self._digest + position) % DIGESTS
-        is_outdated = self._flat is None or self._flat.is_outdated
         if self._flat is not None:
-            self._flat.compare()
+            self._flat.prepare()
+        is_outdated = self._flat is None or self._flat.is_outdated
         # A rank that has joined contributes zeros, which do not change a maximum.
         vote = torch.tensor([digest, DIGESTS - digest, is_outdated], device="cpu")
         mpi_ops.allreduce_(vote, None, "optimizer step", mpi_ops.Max, process_set=self.process_set)

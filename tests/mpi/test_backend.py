@@ -3,7 +3,6 @@
 import itertools
 import time
 from datetime import timedelta
-from unittest import mock
 
 import numpy
 import pytest
@@ -224,6 +223,11 @@ def test_all_to_all_in_place_and_with_ranks_that_get_nothing(rank, size, each_wa
         got, torch.tensor([rank + 1.0]), [int(rank == 0)] * size, [1] + [0] * (size - 1)
     )
     assert got.tolist() == list(range(1, size + 1)) * (rank == 0)
+
+
+def test_all_to_all_sends_the_values_of_a_negated_view(size):
+    dist.all_to_all_single(output := torch.empty(size), torch._neg_view(torch.ones(size)))
+    assert output.tolist() == [-1] * size
 
 
 def test_all_to_all(rank, size, each_way):

@@ -1,7 +1,10 @@
 """Horovod's names, against closed formulas and the same training in one process."""
 
+import contextlib
 import copy
 import random
+from collections import Counter
+from types import SimpleNamespace
 
 import numpy
 import pytest
@@ -11,6 +14,7 @@ import mpitrain
 import mpitrain.horovod as hvd
 from mpitrain import backend, errors
 from mpitrain.errors import UsageError
+from mpitrain.horovod.elastic import restarts
 
 pytestmark = pytest.mark.mpi
 
@@ -189,7 +193,7 @@ def test_a_state_begins_as_that_of_rank_0_and_goes_back_to_its_commit(rank):
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.constant_(model.weight, rank + 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=1.0)
-    state = hvd.elastic.TorchState(model, optimizer, seen=[rank])
+    state = hvd.elastic.TorchState(model, optimizer, seen=[rank], best=None, loss=None)
 
     def step():
         model.weight.grad = torch.ones(1, 1)
@@ -199,6 +203,7 @@ def test_a_state_begins_as_that_of_rank_0_and_goes_back_to_its_commit(rank):
     @hvd.elastic.run
     def train(state, steps):
         step()
+        state.best, state.loss = copy.deepcopy(model), model.weight.sum()
         state.commit()
         for _ in range(steps):
             step()
@@ -207,8 +212,40 @@ def test_a_state_begins_as_that_of_rank_0_and_goes_back_to_its_commit(rank):
         return state.seen
 
     assert train(state, steps=2) == [0, 0, -2]
+    assert state.best.weight.item() == state.loss.item() == 0
+    state.best = optimizer
+    with pytest.raises(UsageError, match="state.best has become a SGD"):
+        state.commit()
     with pytest.raises(UsageError, match="must be a hvd.elastic.TorchState"):
         train(model, 2)
+
+
+def test_after_a_restart_a_call_finds_its_own_commit(comm, tmp_path_factory, monkeypatch):
+    """The program has a checkpoint of its own for each epoch, and so skips calls."""
+
+    @hvd.elastic.run
+    def train_epoch(state, lost_at):
+        while state.batch < 3:
+            state.batch += 1
+            done.append(int(model.weight.data.add_(1)))
+            state.commit()
+            if done[-1] in lost_at:
+                raise InterruptedError
+        state.batch = 0
+
+    run_dir = comm.broadcast_object(str(tmp_path_factory.mktemp("run")))
+    launched = SimpleNamespace(attempt=lambda: SimpleNamespace(run_dir=run_dir), job_id=str)
+    monkeypatch.setattr(restarts, "launch", launched)
+    monkeypatch.setattr(restarts, "LOCAL", run_dir)
+    model, done = torch.nn.Linear(1, 1), []
+    for first_epoch, initial in (0, 0), (0, 77), (2, 6):  # 77: other random weights
+        monkeypatch.setattr(restarts, "_calls", Counter())
+        model.weight.data.fill_(initial)
+        state = hvd.elastic.TorchState(model, batch=0)
+        with contextlib.suppress(InterruptedError):
+            for _ in range(first_epoch, 3):
+                train_epoch(state, [2, 8])
+    assert done == list(range(1, 10))
 
 
 def test_the_sampler_divides_the_rest_of_an_epoch(rank, size):

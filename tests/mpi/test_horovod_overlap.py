@@ -222,6 +222,39 @@ def test_gradients_that_the_program_holds_are_reduced_where_they_lie(
     assert_same(model, expected(leaves_parameters_unused, lambda _: ranks, 1))
 
 
+def keeps_and_replaces(model, step, rank):
+    backward(model, step, rank)
+    local = model[0].bias.grad
+    model[0].bias.grad = local.clamp(-0.01, 0.01)
+    model.kept = local, local.clone()
+
+
+def swaps_and_transposes(model, step, rank):
+    backward(model, step, rank)
+    model[0].bias.grad, model[2].bias.grad = model[2].bias.grad, model[0].bias.grad
+    model[2].weight.grad = model[2].weight.grad.t()
+
+
+def brings_new_tensors(model, step, rank):
+    model.zero_grad()
+    model[0].bias.grad = own = torch.zeros(8).double()
+    backward(model, step, rank)
+    assert model[0].bias.grad is own
+
+
+@pytest.mark.parametrize("program", [keeps_and_replaces, swaps_and_transposes, brings_new_tensors])
+def test_a_program_may_assign_its_gradients(comm, either_place, program):
+    model = net()
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()))
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        program(model, step, comm.rank)
+        with torch.inference_mode():
+            optimizer.step()
+        assert program is not keeps_and_replaces or torch.equal(*model.kept)
+    assert_same(model, expected(program, lambda _: range(comm.size), comm.size))
+
+
 HEADS = "depth", "edges", "normals"
 
 

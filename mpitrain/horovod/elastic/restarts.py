@@ -1,26 +1,31 @@
 """Keeps the commits of an elastic function as snapshots, and continues from one after a restart.
 
 Each call of such a function has a directory of its own, which the launcher removes when it ends.
-So a restarted program repeats its calls in order, and each continues from its own last commit.
+A restarted program need not repeat its calls: it may skip some, by a checkpoint of its own. So a
+call finds its directory by its function, its plain arguments and the state with which it begins.
+
+The exception is a job's first call, until it has returned. No other can be meant then, so it is
+found even if the program has other random weights, or has loaded a checkpoint.
 """
 
 import functools
-import io
-import itertools
-import pickle
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Concatenate
 
-import torch
-
 from mpitrain.errors import UsageError
 from mpitrain.horovod import process_sets
-from mpitrain.horovod.elastic.torch_state import Committed, TorchState
+from mpitrain.horovod.elastic.commit import Commit
+from mpitrain.horovod.elastic.torch_state import TorchState
+from mpitrain.horovod.state import broadcast_object
 from mpitrain.runtime import attempts, launch, steps
+from mpitrain.utils import filesystem
+from mpitrain.utils.digests import exact_digest
 
 LOCAL = "/dev/shm"
-_calls = itertools.count()
+FIRST_CALL = "first-call"  # a file with the name of its directory; empty once it has returned
+_calls: Counter[int] = Counter()  # of this process, by their digests
 
 
 def run[**P, Result](
@@ -46,17 +51,41 @@ def run[**P, Result](
         from mpitrain.checkpoint import Checkpoints
 
         folder = attempts.state_folder(attempt.run_dir, launch.job_id())
-        folder.mkdir(mode=0o700, exist_ok=True)  # it holds pickles
-        with Checkpoints(Path(folder, str(next(_calls))), keep=1, local=LOCAL) as checkpoints:
+        is_root, name = process_sets.rank() == 0, None
+        if is_root:
+            arguments = [func.__qualname__, *args, *(kwargs[key] for key in sorted(kwargs))]
+            name = _name_of_call(folder, state, arguments)
+        with Checkpoints(folder / broadcast_object(name), keep=1, local=LOCAL) as checkpoints:
             commits = Commits(checkpoints)
             commits.resume(state)
             outer, state._on_commit = state._on_commit, commits.take
             try:
-                return func(state, *args, **kwargs)
+                result = func(state, *args, **kwargs)
             finally:
                 state._on_commit = outer
+        if is_root:
+            filesystem.replace_file(folder / FIRST_CALL, b"")
+        return result
 
     return wrapper
+
+
+def _name_of_call(folder: Path, state: TorchState, arguments: list[object]) -> str:
+    """Return the name of the directory, in `folder`, of a call that begins now."""
+    plain = [value for value in arguments if isinstance(value, (int, float, str))]
+    digest = exact_digest(plain, state._digest())
+    is_first = not _calls
+    _calls[digest] += 1
+    name = f"{digest:08x}-{_calls[digest]}"
+    if not is_first:
+        return name
+    folder.mkdir(mode=0o700, exist_ok=True)  # it holds pickles
+    filesystem.LookupCache(folder).refresh()
+    try:
+        return filesystem.read_file(folder / FIRST_CALL).decode() or name
+    except FileNotFoundError:
+        filesystem.replace_file(folder / FIRST_CALL, name.encode())
+        return name
 
 
 class Commits:
@@ -66,11 +95,11 @@ class Commits:
         self._checkpoints = checkpoints
         self._step = 0
 
-    def take(self, committed: Committed) -> None:
+    def take(self, committed: Commit) -> None:
         """Take a snapshot of rank 0's state. Collective."""
         # The launcher judges progress by the step, so it goes on from that of an earlier call.
         self._step = max(self._step, steps.current() or 0) + 1
-        extra = _encode(committed) if process_sets.rank() == 0 else {}
+        extra = committed if process_sets.rank() == 0 else {}
         self._checkpoints.snapshot(self._step, data=self, extra=extra)
 
     def resume(self, state: TorchState) -> None:
@@ -78,7 +107,7 @@ class Commits:
         extra: dict[str, Any] = {}
         self._step = self._checkpoints.load(data=self, extra=extra)
         if self._step:
-            state._continue_from(_decode(extra))
+            state._continue_from(extra)
         state.sync()
         for sampler in state._samplers() if self._step else ():
             sampler.note_restart()
@@ -88,36 +117,3 @@ class Commits:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         pass
-
-
-def _encode(committed: Committed) -> dict[str, Any]:
-    """Pickle all but the plain tensors, which a snapshot writes without a further copy."""
-    tensors: dict[int, torch.Tensor] = {}
-
-    class Pickler(pickle.Pickler):
-        def persistent_id(self, value: Any) -> object:
-            if type(value) is not torch.Tensor or value.layout is not torch.strided:
-                return None
-            tensors[id(value)] = value.detach()
-            return id(value), value.device.type, value.requires_grad
-
-    file = io.BytesIO()
-    try:
-        Pickler(file).dump(committed)
-    except (pickle.PicklingError, TypeError, AttributeError) as error:
-        raise UsageError(
-            f"commit: a value of the TorchState cannot be pickled ({error}); leave it out, or give "
-            "its object state_dict() and load_state_dict()"
-        ) from error
-    return {"pickle": torch.frombuffer(file.getbuffer(), dtype=torch.uint8), "tensors": tensors}
-
-
-def _decode(extra: dict[str, Any]) -> Committed:
-    class Unpickler(pickle.Unpickler):
-        def persistent_load(self, saved: Any) -> torch.Tensor:
-            key, device_type, requires_grad = saved
-            tensor: torch.Tensor = extra["tensors"][key].to(device_type)
-            return tensor.requires_grad_(requires_grad)
-
-    committed: Committed = Unpickler(io.BytesIO(extra["pickle"].numpy())).load()
-    return committed

@@ -1,26 +1,29 @@
 """The state of an elastic program: what a commit keeps, and a restart puts back."""
 
-import copy
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 
+from mpitrain.comm.replicas import ADDRESS
 from mpitrain.errors import UsageError
 from mpitrain.horovod import state as collectives
+from mpitrain.horovod.elastic.commit import Commit, pack, unpack
 from mpitrain.horovod.elastic.sampler import ElasticSampler
 from mpitrain.horovod.optimizer import sorted_by_name
 from mpitrain.utils.checkpointable import is_stateful
+from mpitrain.utils.digests import exact_digest
 
-Committed = dict[str, Any]  # by attribute: a copy of its state dict, or of its value
+Saved = tuple[bool, Any]  # of an attribute: whether it is loaded in place; its state dict or value
 
 
 class TorchState:
     """Hold the objects that `hvd.elastic.run` restores. Each argument becomes an attribute.
 
-    An object with `state_dict` and `load_state_dict` is restored in place. Any other value must be
-    picklable, and is replaced. After a restart all ranks have the state of rank 0, and each its own
-    random generators. Whatever is not in the state is as the program creates it.
+    An argument with `state_dict` and `load_state_dict` is restored in place. Any other value must
+    be picklable, and is replaced. After a restart all ranks have the state of rank 0, and each its
+    own random generators. Whatever is not in the state is as the program creates it.
 
     Args:
         model: A module, or None.
@@ -34,9 +37,10 @@ class TorchState:
             raise UsageError(f"TorchState({taken[0]}=...): that is a method; choose another name")
         vars(self).update(values)
         self._names = list(values)
+        self._in_place = {name for name, value in values.items() if is_stateful(value)}
         self._reset_callbacks: list[Callable[[], object]] = []
-        self._on_commit: Callable[[Committed], None] | None = None  # set by `run`
-        self._committed: Committed = {}
+        self._on_commit: Callable[[Commit], None] | None = None  # set by `run`
+        self._committed: Commit = {}
         TorchState.save(self)
 
     def commit(self) -> None:
@@ -58,24 +62,24 @@ class TorchState:
     def save(self) -> None:
         """Copy the state within this process, for `restore`."""
         self._committed = {}  # freed before the next copy is made
-        self._committed = {name: _copy_of(getattr(self, name)) for name in self._names}
+        self._committed = pack({name: self._saved(name) for name in self._names})
 
     def restore(self) -> None:
         """Go back to the last `commit` or `save`."""
-        for name, saved in copy.deepcopy(self._committed).items():
+        for name, saved in unpack(self._committed).items():
             self._load(name, saved)
 
     def sync(self) -> None:
         """Give all ranks the state of rank 0. All ranks must call it."""
         others = {}
         for name in sorted(self._names):
-            value = getattr(self, name)
+            value = getattr(self, name) if name in self._in_place else None
             if isinstance(value, torch.nn.Module):
                 collectives.broadcast_parameters(value.state_dict(), 0)
             elif isinstance(value, torch.optim.Optimizer):
                 collectives.broadcast_optimizer_state(value, 0)
             else:
-                others[name] = value.state_dict() if is_stateful(value) else value
+                others[name] = self._saved(name)
         for name, saved in collectives.broadcast_object(others).items():
             self._load(name, saved)
 
@@ -88,15 +92,27 @@ class TorchState:
         for callback in self._reset_callbacks:
             callback()
 
-    def _load(self, name: str, saved: Any) -> None:
+    def _saved(self, name: str) -> Saved:
         value = getattr(self, name)
-        if not is_stateful(value):
-            setattr(self, name, saved)
-        elif saved or not isinstance(saved, dict):  # a disabled GradScaler has an empty one
+        if name in self._in_place and is_stateful(value):
             with sorted_by_name(value):
-                value.load_state_dict(saved)
+                return True, value.state_dict()
+        if isinstance(value, (torch.optim.Optimizer, LRScheduler)):  # a copy would train nothing
+            raise UsageError(
+                f"state.{name} has become a {type(value).__name__}, which a restart could not "
+                "restore: create it before the TorchState, and pass it there"
+            )
+        return False, value
 
-    def _continue_from(self, committed: Committed) -> None:
+    def _load(self, name: str, saved: Saved) -> None:
+        in_place, content = saved
+        if not in_place:
+            setattr(self, name, content)
+        elif content or not isinstance(content, dict):  # a disabled GradScaler has an empty one
+            with sorted_by_name(value := getattr(self, name)):
+                value.load_state_dict(content)
+
+    def _continue_from(self, committed: Commit) -> None:
         """Take the state of a commit before the restart."""
         self._committed = committed
         self.restore()
@@ -106,7 +122,17 @@ class TorchState:
         values = (getattr(self, name) for name in self._names)
         return [value for value in values if isinstance(value, ElasticSampler)]
 
+    def _digest(self) -> int:
+        """Return a digest of the weights, the samplers and the plain values.
 
-def _copy_of(value: Any) -> Any:
-    with sorted_by_name(value):
-        return copy.deepcopy(value.state_dict() if is_stateful(value) else value)
+        It leaves out the optimizers, whose rates may depend on the number of ranks.
+        """
+        parts: list[object] = [sampler.state_dict() for sampler in self._samplers()]
+        for name in sorted(self._names):
+            value = getattr(self, name)
+            if isinstance(value, torch.nn.Module):
+                tensors = sorted(value.state_dict().items())
+                parts += [exact_digest(x) for _, x in tensors if torch.is_tensor(x)]
+            elif not is_stateful(value):
+                parts.append(ADDRESS.sub("", repr(value)))
+        return exact_digest(parts)
