@@ -80,7 +80,7 @@ def _name_of_call(folder: Path, state: TorchState, arguments: list[object]) -> s
     if not is_first:
         return name
     folder.mkdir(mode=0o700, exist_ok=True)  # it holds pickles
-    filesystem.LookupCache(folder).refresh()
+    filesystem.LookupCache(str(folder)).refresh()
     try:
         return filesystem.read_file(folder / FIRST_CALL).decode() or name
     except FileNotFoundError:
