@@ -389,6 +389,8 @@ class Communicator:
         if self.engine.slots is not None and self.node_count < self.size:
             lane.slots = node.open_sets(self.engine.slots, self.all_gather_object, self.rank,
                                         self.nodes, lane.window, chunk)
+            if lane is self.default_lane:  # the calls that opened them were planned as messages
+                self.caller.forget_calls()
 
     def duplicate(self, name):
         """Return an MPI communicator for the lane `name`. Collective."""

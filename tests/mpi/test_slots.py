@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 
 from mpitrain.collectives.step import chunk_bounds
+from mpitrain.executors.runners.node import Exchange
+from mpitrain.executors.runners.spans import span_of
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.many_ranks, pytest.mark.odd_ranks]
 LENGTHS = (1, 5, 1000, 5000, 40_000, 200_003)  # of 8 bytes: short ones, one chunk, several chunks
@@ -41,3 +43,10 @@ def test_calls_of_all_kinds_follow_each_other(comm, seed):
         if own.random() < 0.1:
             time.sleep(0.001)
         call(comm, verb, same.choice(LENGTHS), number)
+
+
+def test_a_call_like_those_that_opened_the_slots_goes_through_them(comm):
+    """`all_gather_v` and `all_gather_object` begin with this one."""
+    lengths = span_of(np.zeros(comm.size, np.int64), "all_gather")
+    call = comm.caller.call_of(comm.default_lane, "all_gather", lengths, None, "auto")
+    assert (type(call.plan) is Exchange) == (comm.chosen("all_gather", 8 * comm.size) == "node")

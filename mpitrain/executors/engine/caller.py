@@ -163,14 +163,18 @@ class Caller:
     def keep_call(self, key, lane, call):
         """Prepare `call` for `lane`, keep it for the next ones like it, and return it."""
         if len(self._calls) >= KEPT or self._nbytes > KEPT_BYTES:
-            self._calls.clear()
-            self._like.clear()
-            self._nbytes = 0
+            self.forget_calls()
         call.prepare(self.engine, lane)
         self._calls[key] = call
         self._nbytes += sum(map(_footprint, (call.plan, call.aware,
                                              *(plan for _, plan in call.mapped or ()))))
         return call
+
+    def forget_calls(self):
+        """Have every call planned again at its next use."""
+        self._calls.clear()
+        self._like.clear()
+        self._nbytes = 0
 
     def launch(self, lane, call, span, value, what=None, blocking=False):
         """Submit `call` on `span` to `lane`; return its Work, ended already if `blocking`."""
