@@ -282,7 +282,8 @@ static PyObject *again_repeat_into(PyObject *module, PyObject *const *args, Py_s
                           ? find_again(args[0], args[1], dtype, given, args[4], args[5]) : NULL;
     Py_XDECREF(dtype);
     Py_XDECREF(other);
-    if (again && Py_TYPE(again) == again_type)
+    /* An engine that has shut down has freed the slots, which make_table reads. */
+    if (again && Py_TYPE(again) == again_type && no(((Again *)again)->held[ENGINE], s__closing))
         table = make_table((Again *)again, from, given, to, room, args[7] == Py_True);
     PyObject *owner = table ? PyTuple_Pack(4, table, x, output, again) : NULL;
     if (!owner) {

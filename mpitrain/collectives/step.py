@@ -58,7 +58,7 @@ def remap(program, peers, unit=1, base=0):
                     for step in steps)
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=8)  # few, as each result grows with the ranks
 def chunk_bounds(count, chunks):
     """Return `chunks + 1` offsets that cut `count` elements: the first count % chunks get one more.
 

@@ -35,6 +35,7 @@ class ProcessSet:
         self._ranks = None if members is None or _is_mpi_comm(members) else sorted(members)
         self.process_set_id: int | None = None
         self._negotiator: Negotiator | None = None
+        self._world: Comm | None = None  # the communicator of all ranks when the set was opened
         self.reducers: WeakValueDictionary[int, Any] = WeakValueDictionary()  # of its optimizers
 
     def __repr__(self) -> str:
@@ -65,7 +66,7 @@ class ProcessSet:
         from mpitrain.backend.members import acquire_subset, get_world
         from mpitrain.backend.process_group import RankSetGroup
 
-        everyone = get_world()
+        everyone, self._world = get_world(), world.current()
         if self._ranks is None:
             self._negotiator = Negotiator(RankSetGroup(everyone, "horovod"), self._offer_gradients)
         elif everyone.comm.rank in self._ranks:
@@ -79,7 +80,7 @@ class ProcessSet:
     def close(self) -> None:
         if self._negotiator is not None and self._ranks is not None:
             self._negotiator.group.shutdown()
-        self._negotiator = None
+        self._negotiator = self._world = None
         if self is not global_process_set:
             self.process_set_id = None
 
@@ -134,16 +135,23 @@ def init(*args: Any, comm: Any = None, process_sets: Any = None) -> None:
     else:
         world.init(None if comm in ([], ()) else comm)
     track_wrappers()  # DistributedOptimizer is not given the model, so it cannot look for DDP
+    sets = global_process_set, *_registered
+    if any(each._world not in (None, world.current()) for each in sets):  # after mt.shutdown()
+        _close_all()
     for process_set in process_sets:
         add_process_set(process_set)
 
 
 def shutdown() -> None:
     """Shut down mpitrain. All ranks must call it."""
+    _close_all()
+    world.shutdown()
+
+
+def _close_all() -> None:
     for process_set in (global_process_set, *_registered):
         process_set.close()
     _registered.clear()
-    world.shutdown()
 
 
 def is_initialized() -> bool:

@@ -137,11 +137,12 @@ def test_the_end_of_a_forked_child_is_not_that_of_its_rank(environ):
 
 
 @pytest.mark.long
-def test_a_bound_call_after_the_shutdown_says_so_each_time(environ):
+def test_a_repeated_call_after_the_shutdown_says_so_each_time(environ):
+    environ = {**environ, "MALLOC_PERTURB_": "165", "GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
     said = mpitrain(
         "launch", "-n", 2, "--no-tag-output", PROGRAMS / "bound_after.py", environ=environ, code=0
     ).stdout
-    assert said.count("the Communicator is shut down") == 6, said
+    assert said.count("the Communicator is shut down") == 18, said
 
 
 def test_the_outcome_lies_in_the_run_directory_wherever_the_program_has_gone(environ, tmp_path):

@@ -76,6 +76,11 @@ for init in (lambda: hvd.init(part), lambda: hvd.init(members), lambda: hvd.init
     assert hvd.allgather(torch.tensor([world.rank])).tolist() == members
     assert hvd.global_process_set.ranks == list(range(part.size))
     hvd.shutdown()
+for _ in range(2):  # mpitrain's own shutdown ends the process sets too
+    hvd.init(process_sets=[pair := hvd.ProcessSet([0, 1])])
+    assert hvd.allgather(torch.tensor([world.rank])).tolist() == [0, 1, 2]
+    assert pair.process_set_id == 1
+    mt.shutdown()
 assert mt.init(part) is mt.init()
 assert len(set(world.allgather(mt.init().engine.witness._page.path))) == 3
 dist.init_process_group()

@@ -29,7 +29,7 @@ def check(argv: list[str]) -> Namespace:
     parser = BenchParser("matrix")
     add = parser.add_argument
     add("-n", "--ranks", help="ranks to start, outside a job (default: 2)")
-    add("--collectives", default=",".join(COLLECTIVES), help="default: %(default)s")
+    add("--collectives", default=",".join(COLLECTIVES), help="the collectives to time")
     add("--sizes", default="5000,300000,6000000", help="bytes of a block (default: %(default)s)")
     add("--blocks", default=",".join(BLOCKS), help="equal, unequal: rank 0's is twice as long")
     add("--modes", default=",".join(MODES), help="blocking, async: started and then awaited")

@@ -38,7 +38,7 @@ static void *run_rank(void *argument)
     unsigned same = 0, own = rank + 1, delays = rank + RANKS + 1;
     struct mt_run *ended;
     struct mt_engine *engine = mt_open(&(struct mt_mpi){.byte = &rank}, &ended, 1, 0, 0);
-    struct mt_slots *slots = mt_slots_open(memory, rank, RANKS, CHUNK);
+    struct mt_slots *slots = mt_slots_open(memory, rank, RANKS, CHUNK, 0);
     for (int call = 0; call < CALLS; call++) {
         int64_t count = 1 + rand_r(&same) % (call % 10 ? 20000 : 400000);
         int64_t bounds[] = {0, count / 7, count / 2, count};

@@ -8,7 +8,7 @@ import pytest
 
 HERE = Path(__file__).resolve().parent
 NATIVE = HERE.parents[2] / "native"
-SOURCES = "in_place slots exchanges runner runs distance bulk choose folds"
+SOURCES = "in_place slots exchanges all_to_all single_copy runner runs distance bulk choose folds"
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Call a bound collective after `shutdown`: each call must say so, none may wait."""
+"""Repeat collectives after `shutdown`: each call must say so, none may wait."""
 
 import numpy as np
 
@@ -6,11 +6,12 @@ import mpitrain as mt
 
 comm = mt.init(timeout=60)
 bound = comm.bind("all_reduce", np.ones(10))
-bound()
-bound()
+calls = [bound, lambda: comm.all_gather(np.ones(10)), lambda: comm.all_to_all(np.ones(10))]
+for call in calls * 2:
+    call()
 mt.shutdown()
-for _ in range(3):
+for call in calls * 3:
     try:
-        bound()
+        call()
     except mt.errors.UsageError as error:
         print(error, flush=True)
