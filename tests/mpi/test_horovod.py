@@ -241,7 +241,8 @@ def test_after_a_restart_a_call_finds_its_own_commit(comm, tmp_path_factory, mon
     for first_epoch, initial in (0, 0), (0, 77), (2, 6):  # 77: other random weights
         monkeypatch.setattr(restarts, "_calls", Counter())
         model.weight.data.fill_(initial)
-        state = hvd.elastic.TorchState(model, batch=0)
+        labels = {8, 0} if first_epoch else {0, 8}  # a set's order changes with the process
+        state = hvd.elastic.TorchState(model, batch=0, data={"labels": labels})
         with contextlib.suppress(InterruptedError):
             for _ in range(first_epoch, 3):
                 train_epoch(state, [2, 8])

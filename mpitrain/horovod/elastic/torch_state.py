@@ -1,6 +1,7 @@
 """The state of an elastic program: what a commit keeps, and a restart puts back."""
 
 from collections.abc import Callable, Iterable
+from pprint import pformat
 from typing import Any
 
 import torch
@@ -134,5 +135,6 @@ class TorchState:
                 tensors = sorted(value.state_dict().items())
                 parts += [exact_digest(x) for _, x in tensors if torch.is_tensor(x)]
             elif not is_stateful(value):
-                parts.append(ADDRESS.sub("", repr(value)))
+                text = pformat(value, width=1)  # sorts sets, but only those that exceed the width
+                parts.append(ADDRESS.sub("", text))
         return exact_digest(parts)
